@@ -4,6 +4,7 @@ mod alarm;
 mod backup;
 mod backup_file;
 mod ca;
+pub(crate) mod finalize;
 mod init;
 mod join;
 mod recover;
@@ -37,6 +38,7 @@ pub(crate) enum ClusterCommand {
     Ca(ca::CaCommand),
     Secure(secure::Args),
     Status(status::Args),
+    Finalize(finalize::Args),
     Backup(backup::Args),
     Verify(verify::Args),
     Restore(restore::Args),
@@ -82,6 +84,7 @@ pub(crate) fn run(command: ClusterCommand, globals: &GlobalArgs) -> Result<Exit,
         ClusterCommand::Join(args) => globals.block_on(join::run(args, globals)),
         ClusterCommand::Secure(args) => globals.block_on(secure::run(args, globals)),
         ClusterCommand::Status(args) => globals.block_on(status::run(args, globals)),
+        ClusterCommand::Finalize(args) => globals.block_on(finalize::run(args, globals)),
         ClusterCommand::Backup(args) => globals.block_on(backup::run(args, globals)),
         ClusterCommand::Verify(args) => verify::run(&args, globals),
         ClusterCommand::Restore(args) => globals.block_on(restore::run(args, globals)),

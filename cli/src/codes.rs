@@ -139,11 +139,10 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "E0310",
-        "a node is too old for this feature",
-        "During an upgrade, a fleet runs two versions. A feature of the newer version is written to the Raft log only \
-         once all members support it, because an older node could not apply the entry. The message lists the nodes to \
-         upgrade first; remove a node that is permanently down with `flotilla node remove NODE --force`. All other \
-         changes work as before.",
+        "an upgrade is not complete",
+        "While the nodes run two versions, applies are refused. The message lists the nodes to upgrade; remove one \
+         that is permanently down with `flotilla node remove NODE --force`. Afterwards, a few changes wait for \
+         `flotilla cluster finalize`, because the previous release could not read them.",
     ),
     explanation(
         "E0311",

@@ -1,13 +1,14 @@
 //! `flotilla status`: the whole fleet on one screen.
 
 use flotilla_api::v1::{
-    BalancerStatus, Certificate, ClusterStatusReply, DomainSummary, HealthReply, ListBalancersRequest,
-    ListCertificatesRequest, ListRolloutsRequest, Rollout, SummarizeDomainsRequest,
+    BalancerStatus, Certificate, ClusterStatusReply, DomainSummary, Format, HealthReply,
+    ListBalancersRequest, ListCertificatesRequest, ListRolloutsRequest, Rollout, SummarizeDomainsRequest,
 };
 use serde_json::{Value, json};
 
 use crate::{
     client::{certificates, fleet},
+    cluster::finalize,
     domain,
     exit::{Exit, Failure},
     globals::GlobalArgs,
@@ -53,6 +54,8 @@ struct FleetStatus {
     balancers: Option<Vec<BalancerStatus>>,
     /// `None` if the summary is unavailable.
     domains: Option<DomainSummary>,
+    /// `Some` until an upgrade is finalized.
+    upgrade: Option<Format>,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -92,7 +95,7 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     // A link that has passed the short reply of the leader may lose a longer one.
     let is_current = |health: &HealthReply, _: &HealthReply| health.source == "leader" || cluster.leader == 0;
     let mut health = client.prefer(async || health::fetch(&client).await, is_current).await?;
-    let (rollouts, certificates, balancers, domains) = Box::pin(futures_util::future::join4(
+    let (rollouts, certificates, balancers, domains, format) = Box::pin(futures_util::future::join5(
         client.read(async |channel| fleet(channel).list_rollouts(ListRolloutsRequest::default()).await),
         client.read(async |channel| {
             certificates(channel).list_certificates(ListCertificatesRequest::default()).await
@@ -101,12 +104,14 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
         client.read(async |channel| {
             domain::domains(channel).summarize_domains(SummarizeDomainsRequest::default()).await
         }),
+        finalize::fetch(&client),
     ))
     .await;
     let mut rollouts = rollouts?.rollouts;
     health::add_context_to_hints(&mut health.problems, globals);
     rollouts.retain(|rollout| !rollout.finished || rollout.state == "paused");
     Ok(FleetStatus {
+        upgrade: format.ok().filter(|format| format.downgrade_possible),
         cluster,
         health,
         rollouts,
@@ -145,6 +150,7 @@ impl FleetStatus {
         document["rollouts"] = json::list(&self.rollouts, json::rollout);
         document["certificates"] = json!(self.certificates.as_ref().map(|all| json::list(all, certificate)));
         document["domains"] = json!(self.domains.as_ref().map(domain::render::summary_json));
+        document["upgrade"] = json!(self.upgrade.as_ref().map(finalize::to_json));
         document["balancers"] = json!(self.balancers.as_ref().map(|all| json::list(all, balancer)));
         document
     }

@@ -8,10 +8,10 @@
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
 use flotilla_api::{
-    sync::{OWNER_LABEL, Sender},
+    sync::Sender,
     v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome},
 };
-use flotilla_spec::AppSpec;
+use flotilla_spec::{AppSpec, SYNC_LABEL};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
@@ -271,10 +271,10 @@ impl Syncer<'_> {
 }
 
 fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
-    match spec.labels.insert(OWNER_LABEL.to_owned(), name.to_owned()) {
+    match spec.labels.insert(SYNC_LABEL.to_owned(), name.to_owned()) {
         Some(other) if other != name => {
             let message = format!(
-                "app `{}` sets the label `{OWNER_LABEL} = \"{other}\"`, which is reserved for sync",
+                "app `{}` sets the label `{SYNC_LABEL} = \"{other}\"`, which is reserved for sync",
                 spec.name
             );
             Err(Failure::usage(message).help("remove the label from the spec"))
@@ -288,7 +288,7 @@ fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
 fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(), Failure> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let other = apps.iter().filter(|app| desired.contains(app.name.as_str())).find_map(|app| {
-        let owner = app.labels.get(OWNER_LABEL)?;
+        let owner = app.labels.get(SYNC_LABEL)?;
         (Some(owner.as_str()) != name).then_some((&app.name, owner))
     });
     match other {
@@ -313,7 +313,7 @@ fn prunable_apps(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
 }
 
 fn is_owned_by(app: &App, name: &str) -> bool {
-    !app.is_out_of_scope && app.labels.get(OWNER_LABEL).is_some_and(|owner| owner == name)
+    !app.is_out_of_scope && app.labels.get(SYNC_LABEL).is_some_and(|owner| owner == name)
 }
 
 /// Fails if pruning would delete all apps that this `flotilla sync` instance manages, because that suggests that the
@@ -350,7 +350,7 @@ mod tests {
 
     fn app(name: &str, owner: &str) -> App {
         let labels =
-            [(OWNER_LABEL.to_owned(), owner.to_owned())].into_iter().filter(|(_, owner)| !owner.is_empty());
+            [(SYNC_LABEL.to_owned(), owner.to_owned())].into_iter().filter(|(_, owner)| !owner.is_empty());
         App { name: name.to_owned(), labels: labels.collect(), ..App::default() }
     }
 
@@ -379,7 +379,7 @@ mod tests {
         }
         let mut spec = specs(&["web"]).remove(0);
         add_owner_label(&mut spec, "shop").unwrap();
-        assert_eq!(spec.labels[OWNER_LABEL], "shop");
+        assert_eq!(spec.labels[SYNC_LABEL], "shop");
         assert!(
             add_owner_label(&mut spec, "office").unwrap_err().message.contains("which is reserved for sync")
         );

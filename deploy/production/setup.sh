@@ -24,4 +24,4 @@ flotilla app apply -f apps/admin.toml
 flotilla cert ca > internal-ca.pem
 
 flotilla app apply -f apps/
-flotilla domain add www.customer.example --app www --wait    # needs 0.5 on every node
+flotilla domain add www.customer.example --app www --wait

@@ -7,8 +7,8 @@
 //!
 //! Decoding is strict. An unknown command, enum value or spec field was written by a newer version, and skipping it
 //! would make this replica diverge from the others. Decoding therefore fails with `DecodeError::Newer`, and the node
-//! stops. Unknown *protobuf* fields are still skipped, so adding one that changes the meaning of a message requires a
-//! new format version (`FORMAT`).
+//! stops. Unknown *protobuf* fields are still skipped, so one that changes the meaning of a message must stay unset
+//! until the cluster is finalized (`fleet::migration`).
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use imbl::Vector;
 use prost::Message;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{ApplyResult, Batch, Fleet, ModulePart};
+use crate::{ApplyResult, Batch, Fleet, ModulePart, fleet::migration};
 
 mod command;
 mod domain;
-mod fleet;
+pub(crate) mod fleet;
 pub mod raft;
 pub(crate) mod records;
 mod reply;
-mod restore;
+pub(crate) mod restore;
 
 /// Format version, the first byte of every encoded message in the Raft log and in snapshots.
 const FORMAT: u8 = 1;
@@ -61,7 +61,9 @@ pub fn decode_results(bytes: &[u8]) -> Result<Vec<ApplyResult>, DecodeError> {
 }
 
 pub fn encode_fleet(fleet: &Fleet) -> Vec<u8> {
-    encode_message(&fleet::wire::Fleet::from(fleet))
+    let mut snapshot = fleet::wire::Fleet::from(fleet);
+    migration::wire::write_snapshot(fleet, &mut snapshot);
+    encode_message(&snapshot)
 }
 
 pub fn decode_fleet(bytes: &[u8]) -> Result<Fleet, DecodeError> {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
-    Availability, Balancer, CachePurge, CertificateChange, ClusterId, Desired, DrainPhase, GenerationId,
-    HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, RestoreChange,
-    RolloutAction, Step, TargetOverride, TeamChange, Timestamp, Trust, TrustChange, VoterPreference,
-    WallClockOffset,
+    Availability, Balancer, CachePurge, CertificateChange, ClusterId, Desired, DomainChange, DrainPhase,
+    GenerationId, HistoryEntry, IssuanceChange, Member, ModuleChange, NodeId, NodeKey, Presence,
+    ReplaceMember, RestoreChange, RolloutAction, Step, SyncState, TargetOverride, TeamChange, Timestamp,
+    Trust, TrustChange, VoterPreference, WallClockOffset,
 };
 
 pub(crate) mod properties;
@@ -84,6 +84,10 @@ pub enum Change {
     },
     /// Changes the TLS certificates that all nodes serve.
     Certificate(CertificateChange),
+    /// Changes customer domains.
+    Domain(DomainChange),
+    /// Stores what a new leader must know about the CAs.
+    Issuance(IssuanceChange),
     /// A Raft command that uploads or removes the module of a WebAssembly filter.
     Module {
         module: ModuleDigest,
@@ -122,6 +126,10 @@ pub enum Change {
     },
     /// Creates or updates apps atomically: if one is rejected, none is changed.
     ApplyApps {
+        apps: Vec<ApplyApp>,
+    },
+    /// Like `ApplyApps`, and records that `flotilla sync` has sent these specs.
+    SyncApps {
         apps: Vec<ApplyApp>,
     },
     /// Restores apps from a backup. Applies their specs as the command `ApplyApps` does, and also restores the version
@@ -185,11 +193,14 @@ pub enum Change {
     },
     /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
     /// Changes no other state.
-    Tell {
+    RecordSyncEvent {
         /// Human-readable name of the location from which the external sync program reads app specs.
         source: String,
         message: String,
     },
+    /// Ends an upgrade: migrates the state to the newest format level, after which no node can return to the previous
+    /// release. Rejected while a member runs that.
+    Finalize,
     /// Makes a new Raft leader the rollout coordinator, and records the offset between its wall clock and the cluster's
     /// monotonic clock.
     TakeControl {
@@ -205,7 +216,19 @@ pub enum Change {
     },
 }
 
+impl From<DomainChange> for Change {
+    fn from(change: DomainChange) -> Self {
+        Self::Domain(change)
+    }
+}
+
 impl Change {
+    /// The apps that this command applies, for a user or for sync.
+    pub fn applied_apps(&self) -> Option<&[ApplyApp]> {
+        let (Self::ApplyApps { apps } | Self::SyncApps { apps }) = self.inner() else { return None };
+        Some(apps)
+    }
+
     /// Wraps a cluster state change in [`Change::InTeam`] if it is made on behalf of a team. `authorized_at` is the log
     /// index of the cluster state against which the change was authorized.
     #[must_use]
@@ -255,6 +278,7 @@ pub struct RestoreApp {
     /// Earlier versions of an app that is restored from a backup, oldest first. Their config generations existed only
     /// in the cluster that was backed up, so each has generation number 0.
     pub past: Vec<HistoryEntry>,
+    pub sync: Option<SyncState>,
 }
 
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
@@ -299,7 +323,7 @@ pub enum Transition {
     /// Moves the drain of a node to its next phase.
     AdvanceDrain { node: NodeId, phase: DrainPhase, why: String },
     /// Records that a node went down, was stopped or came back up.
-    TellPresence { node: NodeId, presence: Presence, why: String },
+    RecordPresence { node: NodeId, presence: Presence, why: String },
     /// Sets the replica count chosen by the autoscaler; `short` is the number of replicas that no node has capacity for.
     Scale { app: AppName, replicas: u32, short: u32, reason: String },
 }
@@ -322,7 +346,7 @@ impl Transition {
             | Self::ChoosePorts { app, .. }
             | Self::Note { app, .. }
             | Self::Scale { app, .. } => Some(app),
-            Self::AdvanceDrain { .. } | Self::TellPresence { .. } => None,
+            Self::AdvanceDrain { .. } | Self::RecordPresence { .. } => None,
         }
     }
 }
@@ -417,9 +441,6 @@ pub enum Rejection {
     StaleTerm { proposed: u64, current: u64 },
     /// The Raft command is rejected because the cluster state changed after the command was built, so its preconditions
     /// no longer hold.
-    ///
-    /// The reason text is stored with the reply in the replicated state. Every software version must therefore produce
-    /// the same text when it replays the log.
     #[error("stale: {why}")]
     Stale { why: String },
     /// The Raft command is rejected as stale, because its client has already sent a request with a higher sequence

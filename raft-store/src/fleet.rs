@@ -7,7 +7,8 @@
 //!
 //! Each part of the state has a module that defines it and implements the commands that change it: `app` (apps and
 //! their generations), `assignment` (the desired state of each node), `rollout`, `scale`, `member`, `liveness`,
-//! `drain`, `balancer`, `certificate`, `acme`, `domain`, `module`, `port`, `rejoin`, `restore`, `target`, `team`, `security`.
+//! `drain`, `balancer`, `certificate`, `acme`, `domain`, `module`, `port`, `rejoin`, `restore`, `sync`, `target`, `team`,
+//! `security`. `migration` has everything about earlier releases.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +16,7 @@ use flotilla_spec::{AppName, ModuleDigest};
 use imbl::{OrdMap, Vector};
 use sha2::{Digest as _, Sha256};
 
-use crate::{Change, Command, FormatLevel, Rejection, Reply, RequestId, Transition};
+use crate::{Change, Command, Rejection, Reply, RequestId, Transition};
 
 mod acme;
 mod app;
@@ -26,7 +27,6 @@ mod certificate;
 mod diff;
 mod domain;
 mod drain;
-pub(crate) mod extension;
 mod grant;
 mod history;
 mod id;
@@ -34,7 +34,7 @@ mod invariants;
 mod issuance;
 mod liveness;
 mod member;
-mod migration;
+pub(crate) mod migration;
 mod module;
 mod node_view;
 mod port;
@@ -45,9 +45,9 @@ mod restore;
 mod rollout;
 mod scale;
 mod security;
+pub(crate) mod sync;
 mod target;
 mod team;
-#[doc(hidden)]
 pub mod testing;
 mod token;
 
@@ -57,34 +57,34 @@ pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
 pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, Haproxy};
 pub use certificate::{CERTIFICATES_MAX, Certificate, CertificateChange, Origin, Root};
-#[doc(hidden)]
 pub use domain::{
     DOMAINS_MAX, Dns, Domain, DomainCertificate, DomainChange, DomainCounts, Domains, IssuerChain,
     RenewalWindow,
 };
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
-#[doc(hidden)]
-pub use extension::Extension;
 pub use grant::{Grant, GrantKind};
 pub use history::{EventId, LostChanges};
 pub use id::{ClusterId, GenerationId, NodeId, Timestamp, WallClockOffset};
-#[doc(hidden)]
-pub use issuance::{Budget, Budgets, Issuance, Pause, PauseScope};
+pub use issuance::{Budget, Budgets, Issuance, IssuanceChange, Pause, PauseScope};
 pub use liveness::{Absence, Presence};
 pub use member::{Availability, Member, VoterPreference};
-pub use migration::describe_new_key;
+use migration::Rule;
+pub use migration::{Admission, PREVIOUS_RELEASE, TooNew, describe_new_key};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
 pub use port::{PortId, PortOwners};
 pub use purge::{CachePurge, CachePurges};
 pub use recover::FORMER_MAX;
 pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember};
-pub use restore::{DeferredBalancer, PortReservations, PortsByNode, RestoreChange};
+pub use restore::{
+    Deferral, DeferredBalancer, ListenerHost, PortReservations, PortsByNode, Reservation, RestoreChange,
+};
 pub use rollout::{Promotion, Rollout, RolloutAction, RolloutState, Step};
 pub use scale::{Scale, ScaledBy};
 pub use security::{
     Blob, ClusterCa, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,
     SECRETS_MAX, Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
+pub use sync::SyncState;
 pub use target::{
     TARGETS_SET_MAX, TargetOverride, TargetSetting, all_targets_of, auth_services_of, pools_emptied,
     same_port_targets, targets_of,
@@ -102,9 +102,6 @@ pub const EVENT_BYTES_MAX: usize = 1 << 10;
 pub const CLIENTS_MAX: usize = 1_024;
 /// Maximum number of apps per region. This is a chosen product limit; the data structures could hold more.
 pub const APPS_MAX: usize = 10_000;
-/// Schema version of a cluster that a release before 0.6 has created. Later changes may raise it
-/// ([`crate::FormatLevel`]), and a node rejects state whose schema version is higher than it supports.
-pub const SCHEMA_VERSION: u32 = 1;
 
 /// The cluster's entire replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -156,6 +153,8 @@ pub struct Fleet {
     pub issuer: Option<Arc<Issuer>>,
     /// ACME order state, by host.
     pub orders: OrdMap<String, Arc<Order>>,
+    pub domains: Domains,
+    pub issuance: Arc<Issuance>,
     pub cache_purges: CachePurges,
     /// The audit log: recent changes requested by users, oldest first.
     pub audit: Vector<Arc<Audit>>,
@@ -171,7 +170,8 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Human-readable name of the cluster, which is also the name of its region.
     pub name: String,
-    pub schema_version: u32,
+    /// Only `migration` reads it.
+    pub(crate) format_level: u32,
     /// The leader that may advance rollouts, and its Raft term. Rollout commands from the leader of an older term are
     /// rejected.
     pub controller: Controller,
@@ -227,43 +227,22 @@ impl Fleet {
     /// Applies the Raft command at log index `index` to the cluster state. A rejected command changes only the applied
     /// index, the cluster clock, the cache of replies to recent requests, and the audit log.
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyResult {
-        self.apply_with(index, command, self.supported_level())
-    }
-
-    /// Applies the commands of one log entry.
-    pub(crate) fn apply_all(&mut self, index: u64, commands: &[Command]) -> Vec<ApplyResult> {
-        // An entry may have a command for each member, and the version is computed from all members.
-        let (mut members, mut supported) = (self.members.clone(), self.supported_level());
-        let apply = |command| {
-            if !members.ptr_eq(&self.members) {
-                (members, supported) = (self.members.clone(), self.supported_level());
-            }
-            self.apply_with(index, command, supported)
-        };
-        commands.iter().map(apply).collect()
-    }
-
-    fn apply_with(&mut self, index: u64, command: &Command, supported: FormatLevel) -> ApplyResult {
         self.index = index;
         // A leader that has not applied the whole log yet may use an earlier timestamp than a previous entry.
         self.time = self.time.max(command.time);
         if let Some(result) = command.request.as_ref().and_then(|request| self.cached_result(request)) {
             return result;
         }
-        // Version 0.1 uses the command's timestamp unchanged, so do the same while any member runs it.
-        let all_have_clocks = supported >= FormatLevel::V0_2;
-        let time = if all_have_clocks { self.time } else { command.time };
+        let has_clock = self.follows(Rule::MonotonicClock);
+        let time = if has_clock { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
-        let result = self
-            .at_required_level(&command.change, |fleet| fleet.apply_change(at, &command.change))
-            .map_err(|rejection| self.rejection_for_members(rejection));
+        let result = self.apply_change(at, &command.change);
         if result.is_ok() {
             self.record_writer(&command.change);
+            self.record_change(&command.change);
         }
-        if !all_have_clocks && self.supported_level() >= FormatLevel::V0_2 {
-            // Until now, members' clocks could differ: one that started from a version 0.1 snapshot has not seen all
-            // the timestamps that the others have.
-            self.time = self.latest_timestamp().max(command.time);
+        if !has_clock {
+            self.start_clock(command.time);
         }
         if let Some(request) = &command.request {
             self.cache_result(index, request, &result);
@@ -288,19 +267,6 @@ impl Fleet {
         self.cluster.day_offset.to_wall_clock(time)
     }
 
-    /// The latest timestamp in the cluster state from which a duration is measured, such as the start of a rollout or
-    /// drain phase. It is the same on all members.
-    pub(crate) fn latest_timestamp(&self) -> Timestamp {
-        let drains = self.members.values().filter_map(|member| member.drain).map(|drain| drain.since);
-        let absences = self.absences.values().map(|absence| absence.since);
-        let scales = self.apps.values().filter_map(|app| app.scale).map(|scale| scale.since);
-        let assignments = self.assignments.values().flatten().map(|(_, assignment)| assignment.since);
-        let rollouts = self.rollouts.values().flat_map(|rollout| {
-            rollout.steps.values().filter_map(Step::since).chain([rollout.started, rollout.progressed])
-        });
-        drains.chain(absences).chain(scales).chain(assignments).chain(rollouts).max().unwrap_or_default()
-    }
-
     /// Returns the SHA-256 digest of the encoded cluster state. Two replicas at the same Raft log index have the same
     /// digest.
     pub fn digest(&self) -> [u8; 32] {
@@ -311,9 +277,6 @@ impl Fleet {
         let initialised = !self.cluster.id.0.is_empty();
         if !initialised && !matches!(change, Change::InitCluster { .. } | Change::FoundCluster { .. }) {
             return Err(Rejection::NotInitialised);
-        }
-        if let Some(extension) = change.extension() {
-            return self.apply_extension(at, extension);
         }
         match change {
             Change::InitCluster { id, name, member } => self.init_cluster(at, id, name, member),
@@ -332,6 +295,9 @@ impl Fleet {
             Change::ClearAlarms { ids } => self.clear_alarms(at, ids),
             Change::Trust(change) => self.change_trust(at, change),
             Change::Certificate(change) => self.change_certificates(at, change),
+            Change::Domain(change) => self.change_domains(at, change.clone()).map(|()| Reply::Done),
+            Change::Issuance(change) => Ok(self.change_issuance(change)),
+            Change::Finalize => self.finalize(at),
             Change::Module { module, change } => self.change_module(at, *module, change),
             Change::Team(change) => self.change_team(at, change),
             Change::InTeam { team, authorized_at, change } => {
@@ -348,7 +314,8 @@ impl Fleet {
             Change::DrainNode { node, deadline, quiet, leaves, cut } => {
                 self.drain_node(at, *node, (*deadline, *quiet), *leaves, *cut)
             }
-            Change::ApplyApps { apps } => self.apply_apps(at, apps),
+            Change::ApplyApps { apps } => self.apply_apps(at, apps, sync::Author::User),
+            Change::SyncApps { apps } => self.apply_apps(at, apps, sync::Author::Sync),
             Change::RestoreApps { apps } => self.restore_apps(at, apps),
             Change::Restore(change) => self.apply_restore(at, change),
             Change::DeleteApp { app, if_version } => self.delete_app(at, app, *if_version),
@@ -369,7 +336,7 @@ impl Fleet {
                 self.put_balancer(at, name, balancer, *replace)
             }
             Change::RemoveBalancer { name } => self.remove_balancer(at, name),
-            Change::Tell { source, message } => {
+            Change::RecordSyncEvent { source, message } => {
                 self.record_event(at, None, None, format!("sync from {source}: {message}"));
                 Ok(Reply::Done)
             }
@@ -417,7 +384,7 @@ impl Fleet {
                 self.replace_ports(at, *node, app, *generation, taken)
             }
             Transition::AdvanceDrain { node, phase, why } => self.advance_drain(at, *node, *phase, why),
-            Transition::TellPresence { node, presence, why } => {
+            Transition::RecordPresence { node, presence, why } => {
                 self.record_liveness(at, *node, *presence, why)
             }
             Transition::Scale { app, replicas, short, reason } => {
@@ -473,11 +440,7 @@ impl Fleet {
         node: Option<NodeId>,
         message: String,
     ) {
-        let mut message = self.worded_for_members(message);
-        if message.len() > EVENT_BYTES_MAX {
-            message.truncate(message.floor_char_boundary(EVENT_BYTES_MAX - '…'.len_utf8()));
-            message.push('…');
-        }
+        let message = audit::truncate_text(message);
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
         }

@@ -1,9 +1,8 @@
 //! The replicated state of a cluster, and its storage.
 //!
 //! `fleet` is the replicated state, and `command` defines everything that changes it. `codec` is their protobuf
-//! encoding, and `schema_version` tracks which versions support which parts of it. `log`, `disk` and `state_machine`
-//! implement openraft's storage on sled and plain files. `propose` batches commands into log entries. This crate does
-//! not depend on sockets, node clocks or the proxy.
+//! encoding. `log`, `disk` and `state_machine` implement openraft's storage on sled and plain files. `propose` batches
+//! commands into log entries. This crate does not depend on sockets, node clocks or the proxy.
 
 #[cfg(test)]
 #[macro_use(test)]
@@ -15,7 +14,6 @@ mod fleet;
 
 // Their encoding in the log.
 pub mod codec;
-mod schema_version;
 
 // Proposing and storage.
 mod disk;
@@ -38,7 +36,4 @@ pub use fleet::*;
 pub use log::{LogEnd, LogStore};
 pub use null_store::{NullLogStore, NullStateMachine};
 pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask, check_size};
-pub use schema_version::{FormatLevel, TooNew, field_levels};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
-
-mod compat;

@@ -17,7 +17,7 @@ use openraft::{
 use tokio::sync::watch;
 
 use crate::{
-    Batch, Change, Fleet,
+    Batch, Change, Command, Fleet,
     codec::{self, DecodeError},
     disk::{
         DirLock,
@@ -118,7 +118,10 @@ impl State {
                 ApplyResults::default()
             }
             EntryPayload::Normal(Batch(commands)) => {
-                ApplyResults(Arc::make_mut(&mut self.fleet).apply_all(entry.log_id.index, &commands))
+                let fleet = Arc::make_mut(&mut self.fleet);
+                ApplyResults(
+                    commands.iter().map(|command| fleet.apply(entry.log_id.index, command)).collect(),
+                )
             }
         }
     }
@@ -138,6 +141,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries = Vec::from_iter(entries);
         let is_large = entries.iter().map(work_in).sum::<usize>() > INLINE_WORK_MAX;
+        let finalizes =
+            entries.iter().flat_map(commands_in).any(|command| *command.change.inner() == Change::Finalize);
         let mut state = std::mem::take(&mut self.state);
         let apply = move || (entries.into_iter().map(|entry| state.apply(entry)).collect(), state);
         let results;
@@ -147,11 +152,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 .map_err(|panic| storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, panic))?,
             false => apply(),
         };
+        if finalizes {
+            // From that snapshot on, no entry of an earlier release is replayed again.
+            self.disk.writer.state().status.request_snapshot();
+        }
         self.publish.send_replace(self.state.fleet.clone());
         Ok(results)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.disk.writer.state().status.clear_snapshot_request();
         SnapshotBuilder { state: self.state.clone(), disk: self.disk.clone() }
     }
 
@@ -240,14 +250,22 @@ fn build(disk: &Disk, state: &State) -> Result<(SnapshotMeta, File), StateError>
 
 /// Estimates the work of applying a Raft log entry, as its number of commands and app placements.
 fn work_in(entry: &Entry) -> usize {
-    let EntryPayload::Normal(Batch(commands)) = &entry.payload else { return 0 };
-    commands.iter().map(|command| 1 + placements_in(&command.change)).sum()
+    commands_in(entry).iter().map(|command| 1 + placements_in(&command.change)).sum()
+}
+
+fn commands_in(entry: &Entry) -> &[Command] {
+    let EntryPayload::Normal(Batch(commands)) = &entry.payload else { return &[] };
+    commands
 }
 
 fn placements_in(change: &Change) -> usize {
     match change.inner() {
-        Change::ApplyApps { apps } => apps.iter().map(|app| app.placed.len()).sum(),
+        Change::ApplyApps { apps } | Change::SyncApps { apps } => {
+            apps.iter().map(|app| app.placed.len()).sum()
+        }
         Change::RestoreApps { apps } => apps.iter().map(|app| app.apply.placed.len()).sum(),
+        // It visits every app.
+        Change::Finalize => INLINE_WORK_MAX,
         _ => 0,
     }
 }

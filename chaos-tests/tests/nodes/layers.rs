@@ -14,7 +14,7 @@ const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 #[test]
 fn the_node_is_layered() {
     for (directory, layers) in [
-        ("node/core/src", "host hosts config telemetry error security raft cluster"),
+        ("node/core/src", "host config telemetry error security raft cluster"),
         (
             "node/controllers/src",
             "migration withdrawal bundles cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",

@@ -5,7 +5,7 @@
 //! | `STEPS=kill,restore` | runs only these steps |
 //! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, each beside another operation |
 //! | `SEED=7` | the random seed of the long form; printed at its start |
-//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2 or later, and is upgraded first; to 0.3 and 0.4 it also returns |
+//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of the previous release, is upgraded, returns to it, and is upgraded again |
 
 mod balancer;
 mod clients;
@@ -48,9 +48,6 @@ async fn the_reference_deployment_survives_the_runbook() {
     let mut report = Report::default();
     let mut deployment = Box::pin(Deployment::start(site, random.clone())).await;
     report.run(&mut deployment, &steps::DEPLOY, None).await;
-    if deployment.site.released.is_some() {
-        report.run(&mut deployment, &steps::UPGRADE_FROM_RELEASE, None).await;
-    }
     if deployment.site.previous.is_some() {
         report.run(&mut deployment, &steps::DOWNGRADE, None).await;
     }

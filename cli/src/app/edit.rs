@@ -3,11 +3,8 @@
 use std::{env, fs, path::Path, process::Command};
 
 use anyhow::Context as _;
-use flotilla_api::{
-    sync::{OWNER_LABEL, Sender},
-    v1::ApplyAppsReply,
-};
-use flotilla_spec::{AppSpec, to_toml};
+use flotilla_api::{sync::Sender, v1::ApplyAppsReply};
+use flotilla_spec::{AppSpec, SYNC_LABEL, to_toml};
 
 use super::{
     apply::{self, Wait},
@@ -37,7 +34,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let version = description.app.as_ref().map_or(0, |app| app.version);
     let spec = AppSpec::from_json(get::current_spec(globals, &description))
         .context("failed to parse the spec returned by the node")?;
-    if let Some(sync) = spec.labels.get(OWNER_LABEL) {
+    if let Some(sync) = spec.labels.get(SYNC_LABEL) {
         globals.output.note(format!("! sync `{sync}` manages this app, and will overwrite the edit"));
     }
     // Only the user can read the file.

@@ -1,9 +1,8 @@
 //! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
-use flotilla_api::v1::{
-    self, ClusterStatusReply, GetFormatRequest, HealthReply, Node, upgrades_client::UpgradesClient,
-};
+use flotilla_api::v1::{self, ClusterStatusReply, HealthReply, Node};
 
+use super::finalize;
 use crate::{
     client::Client,
     exit::{Exit, Failure},
@@ -52,7 +51,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
                 columns: COLUMNS.to_vec(),
                 rows: reply.nodes.iter().map(|node| row(node, reply.commit)).collect(),
                 footer: render_warnings(&reply, health.as_ref(), &globals.output)
-                    + &render_format(format.as_ref()),
+                    + &format.as_ref().map(|format| finalize::describe(format) + "\n").unwrap_or_default(),
                 json: document(&reply, health.as_ref(), format.as_ref()),
                 exit,
             })
@@ -63,7 +62,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let to_output = |(reply, health, format): &Fetched| CommandOutput {
         kind: "ClusterStatus",
         json: document(reply, health.as_ref(), format.as_ref()),
-        text: render(reply, health.as_ref(), &globals.output) + &render_format(format.as_ref()),
+        text: render(reply, health.as_ref(), &globals.output)
+            + &format.as_ref().map(|format| finalize::describe(format) + "\n").unwrap_or_default(),
     };
     if args.watch {
         return watch(&globals.output, async || Ok(to_output(&fetch(globals, &client).await?))).await;
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 }
 
 /// The status of the cluster with its nodes sorted by name, the health of the fleet if a leader provides it, and the
-/// format of its data unless the node is older than 0.4.
+/// format of its data.
 type Fetched = (ClusterStatusReply, Option<HealthReply>, Option<v1::Format>);
 
 async fn fetch(globals: &GlobalArgs, client: &Client) -> Result<Fetched, Failure> {
@@ -84,9 +84,7 @@ async fn fetch(globals: &GlobalArgs, client: &Client) -> Result<Fetched, Failure
     if let Some(health) = &mut health {
         health::add_context_to_hints(&mut health.problems, globals);
     }
-    let format =
-        client.read(async |channel| UpgradesClient::new(channel).get_format(GetFormatRequest {}).await).await;
-    Ok((reply, health, format.ok()))
+    Ok((reply, health, finalize::fetch(client).await.ok()))
 }
 
 fn document(
@@ -96,19 +94,8 @@ fn document(
 ) -> serde_json::Value {
     let mut document = json::cluster(reply);
     document["fleetHealth"] = health.map(health::fleet_json).into();
-    let format = format.map(|v1::Format { level, previous_release, downgrade_possible }| {
-        serde_json::json!({ "level": level, "previousRelease": previous_release, "downgradePossible": downgrade_possible })
-    });
-    document["format"] = format.into();
+    document["format"] = format.map(finalize::to_json).into();
     document
-}
-
-fn render_format(format: Option<&v1::Format>) -> String {
-    let Some(v1::Format { level, previous_release, downgrade_possible }) = format else {
-        return String::new();
-    };
-    let state = if *downgrade_possible { "possible" } else { "no longer possible" };
-    format!("format level {level}: a downgrade to {previous_release} is {state}\n")
 }
 
 fn exit_of(reply: &ClusterStatusReply) -> Exit {

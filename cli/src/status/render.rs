@@ -9,6 +9,7 @@ use flotilla_api::{
 
 use super::FleetStatus;
 use crate::{
+    cluster::finalize,
     follow, health,
     humanize::{age, plural, printable},
     output::{Format, Output},
@@ -52,7 +53,8 @@ pub(super) fn screen(status: &FleetStatus, output: &Output) -> String {
                 .collect::<String>()
             + &status.balancers.as_ref().map(|all| balancers(all, output)).unwrap_or_default(),
     ];
-    sections.join("\n")
+    let upgrade = status.upgrade.as_ref().map(|format| finalize::describe(format) + "\n");
+    Vec::from_iter(sections.into_iter().chain(upgrade)).join("\n")
 }
 
 fn headline(status: &FleetStatus, output: &Output) -> String {
@@ -237,6 +239,7 @@ mod tests {
             ..HealthReply::default()
         };
         let status = FleetStatus {
+            upgrade: None,
             cluster: ClusterStatusReply { name: "fra".into(), ..Default::default() },
             health: health.summarized(),
             rollouts: names().map(|app| Rollout { app, ..Default::default() }).collect(),

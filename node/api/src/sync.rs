@@ -2,8 +2,6 @@
 
 use tonic::Request;
 
-/// The app label whose value names the sync that manages the app.
-pub const OWNER_LABEL: &str = "synced-from";
 const METADATA_KEY: &str = "flotilla-sync";
 
 /// The kind of client that calls `ApplyApps` or `PlanApps`.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc, time::Duration};
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
 use flotilla_raft_store::{
-    Certificate, CertificateChange, Change, Fleet, FormatLevel, Object, OrderChange, Origin, Timestamp,
+    Certificate, CertificateChange, Change, Fleet, Object, OrderChange, Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Code, Status};
@@ -209,7 +209,7 @@ pub fn set_issuer(credentials: &Credentials, fleet: &Fleet, settings: &[u8]) -> 
     credentials.seal(fleet, &[], "certificates")?;
     let is_other_ca =
         fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
-    let change = match is_other_ca && fleet.supported_level() >= FormatLevel::V0_3 {
+    let change = match is_other_ca {
         true => OrderChange::SwitchIssuer { settings },
         false => OrderChange::Issuer { settings },
     };

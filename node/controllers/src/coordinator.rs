@@ -8,9 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{
-    Change, Fleet, FormatLevel, NodeId, Presence, Timestamp, Transition, Trust, WallClockOffset,
-};
+use flotilla_raft_store::{Change, Fleet, NodeId, Presence, Timestamp, Transition, Trust};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
     sync::watch,
@@ -322,10 +320,7 @@ impl Coordinator {
     /// node that controls rollouts, and stores the offset between the cluster's monotonic clock and the wall clock. It
     /// is needed once in each term, and again after the system clock has been adjusted.
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
-        // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
-        // offset.
-        let is_supported = fleet.supported_level() >= FormatLevel::V0_2;
-        let day_offset = if is_supported { replica.day_offset() } else { WallClockOffset::default() };
+        let day_offset = replica.day_offset();
         if fleet.cluster.controller.term < self.term {
             info!(term = self.term, "taking control of rollouts");
         } else if !clock::needs_correction(fleet.cluster.day_offset, day_offset)
@@ -463,7 +458,7 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::Note { .. }
         | Transition::ChoosePorts { .. }
         | Transition::AdvanceDrain { .. }
-        | Transition::TellPresence { .. }
+        | Transition::RecordPresence { .. }
         | Transition::Scale { .. } => true,
         Transition::Assign { .. } | Transition::Forget { .. } => false,
     }
@@ -496,11 +491,11 @@ fn log(transition: &Transition) {
             warn!(%app, %generation, %reason, "rollout paused");
         }
         Transition::AdvanceDrain { node, phase, why } => info!(%node, %phase, %why, "drain phase changed"),
-        Transition::TellPresence { node, presence: Presence::Down, why } => {
+        Transition::RecordPresence { node, presence: Presence::Down, why } => {
             warn!(%node, %why, "node is down")
         }
-        Transition::TellPresence { node, presence: Presence::Up, .. } => info!(%node, "node is up again"),
-        Transition::TellPresence { node, presence: Presence::Stopped, .. } => {
+        Transition::RecordPresence { node, presence: Presence::Up, .. } => info!(%node, "node is up again"),
+        Transition::RecordPresence { node, presence: Presence::Stopped, .. } => {
             info!(%node, "node has stopped")
         }
         Transition::Scale { app, replicas, short, reason } => {

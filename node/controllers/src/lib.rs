@@ -9,7 +9,7 @@ extern crate flotilla_panics as tokio;
 
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 use flotilla_node_core::testing;
-use flotilla_node_core::{cluster, config, error, host, hosts, raft, security, telemetry};
+use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
 
 pub mod agent;
 pub mod balancer;

@@ -191,7 +191,10 @@ impl ApiError {
             Self::InvalidBalancer(_) => "see `flotilla balancer add --help`",
             Self::BackendName(_) => "`flotilla explain E0323` says how backends are named",
             Self::Malformed(_) => "use a `flotilla` of the same version as the nodes",
-            Self::TooNew(_) => {
+            Self::TooNew(TooNew::NotFinalized { .. }) => {
+                "to give up the way back, run `flotilla cluster finalize`"
+            }
+            Self::TooNew(TooNew::ForMembers { .. } | TooNew::ForNewcomer { .. }) => {
                 "`flotilla node list` shows each node's version; remove a node that is permanently down with `flotilla node remove NODE --force`"
             }
             Self::TooOld(_) => {

@@ -14,7 +14,6 @@ pub mod config;
 pub mod telemetry;
 
 pub mod error;
-pub mod hosts;
 pub mod migration;
 pub mod security;
 

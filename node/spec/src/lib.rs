@@ -45,6 +45,7 @@ mod warnings;
 mod bundle;
 mod canonical;
 mod display;
+pub mod migration;
 mod reference;
 mod render;
 mod serde_impls;
@@ -76,7 +77,6 @@ pub use resource::{Reference, Resource, SECRET_PREFIX, Usage, certificate_names,
 pub use route_order::Bypass;
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
-pub use table::field_levels;
 pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, open_guards, validate};
 pub use warnings::warnings;

@@ -58,6 +58,9 @@ pub use targets::*;
 pub use trace::*;
 pub use upstream::*;
 
+/// The label whose value names the `flotilla sync` that manages an app.
+pub const SYNC_LABEL: &str = "synced-from";
+
 /// The spec of one app. The capitalised field aliases accept the JSON config keys of fproxy, a TCP proxy whose
 /// configuration can be imported.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -93,7 +96,7 @@ pub struct AppSpec {
     #[setting(on = All, or = "true, 443")]
     pub redirect_https: RedirectHttps,
     /// Customers' own host names, which `flotilla domain add` gives to the app; off without this table.
-    #[setting(table, on = All, since = 4)]
+    #[setting(table, on = All)]
     pub domains: Option<CustomerDomains>,
     /// For all requests to targets, before a route's own changes.
     #[setting(table, on = Http, same_as = "route.request_headers")]
@@ -102,7 +105,7 @@ pub struct AppSpec {
     #[setting(table, on = Http)]
     pub response_headers: ResponseHeaders,
     /// Headers of the responses from targets that have a certain status or content type; every match applies.
-    #[setting(table, on = Http, since = 4)]
+    #[setting(table, on = Http)]
     pub response_rule: Vec<ResponseRule>,
     /// Targets of the default pool; at least one unless every route names a pool.
     #[setting(alias = "Targets", table, on = All, required)]
@@ -152,7 +155,7 @@ pub struct AppSpec {
     #[setting(on = Http)]
     pub raw_paths: bool,
     /// `true`: an HTTP/1 client that closes its sending side cancels its request.
-    #[setting(on = Http, since = 4)]
+    #[setting(on = Http)]
     pub cancel_on_half_close: bool,
     /// Also applies to respond and redirect; deny takes precedence; no allow = all clients.
     #[setting(table, on = All)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! /// Wait for the response headers.
-//! #[setting(default = secs(60), range = OFF..=days(30), on = Http, route, since = 4)]
+//! #[setting(default = secs(60), range = OFF..=days(30), on = Http, route)]
 //! pub response_header: Duration,
 //! ```
 //!
@@ -29,12 +29,12 @@
 //! | `short_form` | `serde_impls` has the serde traits, which fall back to `deserialize` and `serialize_table` |
 //! | `route = NAME`, `pool = NAME` | Declares the struct with the keys that may stand there and, unless the table has a `rest`, its `resolve` |
 
-use std::{sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 pub(crate) use flotilla_spec_macros::Table;
 use serde_json::Value;
 
-use crate::{AppSpec, Protocol, validate::Findings};
+use crate::{Protocol, validate::Findings};
 
 pub(crate) trait Table {
     const FIELDS: &[Field];
@@ -54,7 +54,6 @@ pub(crate) struct Field {
     /// `None` if the fields of the nested table differ in this, or an outer table has declared it.
     pub protocols: Option<Protocols>,
     pub instead: Option<&'static str>,
-    pub since: Option<u32>,
     pub inheritance: Option<Inheritance>,
     pub manual: Manual,
 }
@@ -109,8 +108,8 @@ impl Field {
             is_required: false,
             is_override: false,
         };
-        let (protocols, instead, since, inheritance) = (None, None, None, None);
-        Self { key, ty, fields: &[], protocols, instead, since, inheritance, manual }
+        let (protocols, instead, inheritance) = (None, None, None);
+        Self { key, ty, fields: &[], protocols, instead, inheritance, manual }
     }
 
     pub(crate) const fn table(self, fields: &'static [Field]) -> Self {
@@ -125,11 +124,6 @@ impl Field {
     /// What to do on other protocols.
     pub(crate) const fn instead(self, help: &'static str) -> Self {
         Self { instead: Some(help), ..self }
-    }
-
-    /// The format level that introduced it. Those up to level 3 are in a released list of `flotilla-raft-store`.
-    pub(crate) const fn since(self, level: u32) -> Self {
-        Self { since: Some(level), ..self }
     }
 
     /// On a field of a route or a pool: how it combines with the app's.
@@ -199,6 +193,7 @@ impl Protocols {
 }
 
 /// Returns all keys of a table and its nested tables by their paths, in which `*` stands for the name of a pool.
+#[cfg(test)]
 pub(crate) fn paths(fields: &'static [Field]) -> Vec<(String, &'static Field)> {
     let with_nested = |field: &'static Field| {
         let table = format!("{}.{}", field.key, if field.is_map() { "*." } else { "" });
@@ -207,15 +202,6 @@ pub(crate) fn paths(fields: &'static [Field]) -> Vec<(String, &'static Field)> {
         [(field.key.to_owned(), field)].into_iter().chain(nested)
     };
     fields.iter().flat_map(with_nested).collect()
-}
-
-/// Returns the paths of the fields that were added after version 0.4, each with its format level.
-#[doc(hidden)]
-pub fn field_levels() -> &'static [(String, u32)] {
-    static LEVELS: LazyLock<Vec<(String, u32)>> = LazyLock::new(|| {
-        paths(AppSpec::FIELDS).into_iter().filter_map(|(path, field)| Some((path, field.since?))).collect()
-    });
-    &LEVELS
 }
 
 /// The start of a range of durations in which zero turns the setting off.

@@ -181,34 +181,3 @@ fn split<T>(text: &str, literal: fn(String) -> T, parse: impl Fn(&str) -> Option
     parts.extend((start < text.len()).then(|| literal(text[start..].to_owned())));
     parts
 }
-
-/// Returns a use of templates that versions up to 0.4 lack, if the spec has one.
-pub fn use_since_0_5(spec: &crate::AppSpec) -> Option<String> {
-    use crate::validate::placeholder::{Context, texts};
-    texts(spec).into_iter().find_map(|text| {
-        let parts = text.parts();
-        let mut placeholders = parts.iter().filter_map(|part| match part {
-            Part::Placeholder(placeholder) => Some(placeholder),
-            Part::Text(_) | Part::Group(_) => None,
-        });
-        let is_new = match text.context {
-            Context::RequestHeader => placeholders.any(|one| {
-                one.is_url_text() && *one != Placeholder::Path
-                    || matches!(
-                        one,
-                        Placeholder::Protocol
-                            | Placeholder::Port
-                            | Placeholder::Header(_)
-                            | Placeholder::Cookie(_)
-                    )
-            }),
-            Context::ResponseHeader => parts.iter().any(|part| {
-                !matches!(part, Part::Text(_) | Part::Placeholder(Placeholder::Query | Placeholder::Port))
-            }),
-            Context::Redirect => placeholders.next().is_some() || text.text.contains('#'),
-            Context::Prefix | Context::Replacement => placeholders.next().is_some(),
-            Context::Value | Context::Literal => false,
-        };
-        is_new.then(|| format!("the value of `{}`", text.path))
-    })
-}

@@ -8,8 +8,8 @@ use super::{
     DecodeError, corrupt, fleet, read_app_name, read_app_spec, read_json, required, restore, write_json,
 };
 use crate::{
-    ApplyApp, Batch, Change, ClusterId, Command, NodeId, RequestId, RestoreApp, TargetOverride, Timestamp,
-    WallClockOffset,
+    ApplyApp, Batch, Change, ClusterId, Command, IssuanceChange, NodeId, RequestId, RestoreApp,
+    TargetOverride, Timestamp, WallClockOffset,
 };
 
 mod balancer;
@@ -131,9 +131,8 @@ impl From<&Change> for wire::Change {
                 order: Some(write_target_override(*order)),
             }),
             Change::PurgeCache(purge) => Self::PurgeCache(write_json(purge)),
-            Change::ApplyApps { apps } => {
-                Self::ApplyApps(wire::ApplyApps { apps: apps.iter().map(Into::into).collect() })
-            }
+            Change::ApplyApps { apps } => Self::ApplyApps(write_apps(apps)),
+            Change::SyncApps { apps } => Self::SyncApps(write_apps(apps)),
             Change::RestoreApps { apps } => {
                 Self::RestoreApps(wire::RestoreApps { apps: apps.iter().map(Into::into).collect() })
             }
@@ -157,10 +156,15 @@ impl From<&Change> for wire::Change {
                 replace: *replace,
             }),
             Change::RemoveBalancer { name } => Self::RemoveBalancer(name.clone()),
-            Change::Tell { source, message } if source.is_empty() => Self::Extension(message.clone()),
-            Change::Tell { source, message } => {
-                Self::Tell(wire::Tell { source: source.clone(), message: message.clone() })
+            Change::Domain(change) => Self::Acme(write_json(&wire::Acme::Domain(change.clone()))),
+            Change::Issuance(change) => Self::Acme(write_json(&match change.clone() {
+                IssuanceChange::Budgets(budgets) => wire::Acme::Budgets(budgets),
+                IssuanceChange::FallbackAccount(account) => wire::Acme::FallbackAccount(account),
+            })),
+            Change::RecordSyncEvent { source, message } => {
+                Self::RecordSyncEvent(wire::SyncEvent { source: source.clone(), message: message.clone() })
             }
+            Change::Finalize => Self::Finalize(wire::Empty {}),
             Change::TakeControl { term, node, day_offset } => Self::TakeControl(wire::TakeControl {
                 term: *term,
                 node: node.0,
@@ -219,10 +223,8 @@ impl TryFrom<wire::Change> for Change {
                 node: NodeId(set.node),
                 availability: read_availability(set.availability)?,
             },
-            wire::Change::ApplyApps(apply) => {
-                let apps = apply.apps.into_iter().map(TryInto::try_into);
-                Self::ApplyApps { apps: apps.collect::<Result<_, _>>()? }
-            }
+            wire::Change::ApplyApps(apply) => Self::ApplyApps { apps: read_apps(apply)? },
+            wire::Change::SyncApps(apply) => Self::SyncApps { apps: read_apps(apply)? },
             wire::Change::RestoreApps(restore) => {
                 let apps = restore.apps.into_iter().map(TryInto::try_into);
                 Self::RestoreApps { apps: apps.collect::<Result<_, _>>()? }
@@ -273,8 +275,17 @@ impl TryFrom<wire::Change> for Change {
                 Self::PutBalancer { name, balancer, replace: put.replace }
             }
             wire::Change::RemoveBalancer(name) => Self::RemoveBalancer { name },
-            wire::Change::Extension(json) => read_json::<crate::Extension>(json.as_bytes())?.into(),
-            wire::Change::Tell(wire::Tell { source, message }) => Self::Tell { source, message },
+            wire::Change::Acme(json) => match read_json(&json)? {
+                wire::Acme::Domain(change) => Self::Domain(change),
+                wire::Acme::Budgets(budgets) => Self::Issuance(IssuanceChange::Budgets(budgets)),
+                wire::Acme::FallbackAccount(account) => {
+                    Self::Issuance(IssuanceChange::FallbackAccount(account))
+                }
+            },
+            wire::Change::RecordSyncEvent(wire::SyncEvent { source, message }) => {
+                Self::RecordSyncEvent { source, message }
+            }
+            wire::Change::Finalize(wire::Empty {}) => Self::Finalize,
             wire::Change::TakeControl(take) => Self::TakeControl {
                 term: take.term,
                 node: NodeId(take.node),
@@ -285,6 +296,14 @@ impl TryFrom<wire::Change> for Change {
             }
         })
     }
+}
+
+fn write_apps(apps: &[ApplyApp]) -> wire::ApplyApps {
+    wire::ApplyApps { apps: apps.iter().map(Into::into).collect() }
+}
+
+fn read_apps(wire: wire::ApplyApps) -> Result<Vec<ApplyApp>, DecodeError> {
+    wire.apps.into_iter().map(TryInto::try_into).collect()
 }
 
 impl From<&ApplyApp> for wire::ApplyApp {
@@ -305,7 +324,12 @@ impl TryFrom<wire::ApplyApp> for ApplyApp {
 impl From<&RestoreApp> for wire::RestoreApp {
     fn from(app: &RestoreApp) -> Self {
         let past = app.past.iter().map(fleet::write_history).collect();
-        Self { apply: Some((&app.apply).into()), version: app.version, past }
+        Self {
+            apply: Some((&app.apply).into()),
+            version: app.version,
+            past,
+            sync: app.sync.map(fleet::write_sync),
+        }
     }
 }
 
@@ -318,6 +342,7 @@ impl TryFrom<wire::RestoreApp> for RestoreApp {
             apply: required(app.apply, "missing app")?.try_into()?,
             version: app.version,
             past: past.collect::<Result<_, _>>()?,
+            sync: app.sync.map(fleet::read_sync),
         })
     }
 }

@@ -18,11 +18,12 @@ use super::{
 use crate::{
     Absence, App, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest, Controller,
     Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, PortReservations,
-    Promotion, Rollout, RolloutState, Scale, ScaledBy, TargetSetting, Timestamp, VoterPreference,
-    WallClockOffset, fleet::extension::ExtendedState,
+    Promotion, Rollout, RolloutState, Scale, ScaledBy, SyncState, TargetSetting, Timestamp, VoterPreference,
+    WallClockOffset,
+    fleet::{migration, sync::FileDigest},
 };
 
-pub(super) mod wire {
+pub(crate) mod wire {
     use prost::{Enumeration, Message};
 
     use super::super::{command::wire as command, reply::wire::Answer, restore::wire as restore};
@@ -133,7 +134,7 @@ pub(super) mod wire {
         #[prost(string, tag = "2")]
         pub(crate) name: String,
         #[prost(uint32, tag = "3")]
-        pub(crate) schema_version: u32,
+        pub(crate) format_level: u32,
         #[prost(uint64, tag = "4")]
         pub(crate) controller_term: u64,
         #[prost(uint64, tag = "5")]
@@ -184,6 +185,16 @@ pub(super) mod wire {
         pub(crate) scale: Option<Scale>,
         #[prost(message, repeated, tag = "120")]
         pub(crate) targets: Vec<TargetSetting>,
+        #[prost(message, optional, tag = "9")]
+        pub(crate) sync: Option<SyncState>,
+    }
+
+    #[derive(Clone, Copy, PartialEq, Message)]
+    pub(crate) struct SyncState {
+        #[prost(fixed64, tag = "1")]
+        pub(crate) sent: u64,
+        #[prost(bool, tag = "2")]
+        pub(crate) held: bool,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -394,15 +405,14 @@ impl From<&Fleet> for wire::Fleet {
             answer: Some((&last.answer).into()),
             index: last.index,
         });
-        let ExtendedState { domains, issuance } = &fleet.port_reservations.extended;
         Self {
-            domains: domain::write(domains.iter()),
-            issuance: (*issuance != Arc::default()).then(|| write_json(issuance)),
+            domains: domain::write(fleet.domains.iter()),
+            issuance: (fleet.issuance != Arc::default()).then(|| write_json(&fleet.issuance)),
             index: fleet.index,
             cluster: Some(wire::Cluster {
                 id: fleet.cluster.id.0.clone(),
                 name: fleet.cluster.name.clone(),
-                schema_version: fleet.cluster.schema_version,
+                format_level: fleet.cluster.format_level,
                 controller_term: fleet.cluster.controller.term,
                 controller_node: fleet.cluster.controller.node.0,
                 day_offset_ms: fleet.cluster.day_offset.0,
@@ -437,16 +447,14 @@ impl TryFrom<wire::Fleet> for Fleet {
     type Error = DecodeError;
     fn try_from(wire: wire::Fleet) -> Result<Self, DecodeError> {
         let cluster = required(wire.cluster, "missing cluster")?;
-        if cluster.schema_version > u32::from(crate::FormatLevel::NEWEST) {
-            return Err(super::newer_version(&format!("schema version {}", cluster.schema_version)));
-        }
+        migration::wire::check_level(cluster.format_level)?;
         let mut fleet = Self {
             index: wire.index,
             time: Timestamp(wire.time),
             cluster: Cluster {
                 id: ClusterId(cluster.id),
                 name: cluster.name,
-                schema_version: cluster.schema_version,
+                format_level: cluster.format_level,
                 controller: Controller {
                     term: cluster.controller_term,
                     node: NodeId(cluster.controller_node),
@@ -461,6 +469,7 @@ impl TryFrom<wire::Fleet> for Fleet {
             root: read_optional(wire.root)?.map(Arc::new),
             issuer: read_optional(wire.issuer)?.map(Arc::new),
             orders: read_records(wire.orders)?,
+            issuance: read_optional(wire.issuance)?.unwrap_or_default(),
             cache_purges: CachePurges {
                 count: wire.cache_purge_count,
                 recent: read_all(wire.cache_purges, |purge| read_json(&purge).map(Arc::new))?,
@@ -490,11 +499,10 @@ impl TryFrom<wire::Fleet> for Fleet {
             assignments: OrdMap::new(),
             rollouts: OrdMap::new(),
             ports: OrdMap::new(),
+            domains: Default::default(),
             port_reservations: PortReservations::default(),
         };
-        let ExtendedState { domains, issuance } = &mut fleet.port_reservations.extended;
-        domain::read_into(domains, wire.domains)?;
-        *issuance = read_optional(wire.issuance)?.unwrap_or_default();
+        domain::read_into(&mut fleet.domains, wire.domains)?;
         for member in wire.members {
             let decoded = required(member.member, "missing member")?.try_into()?;
             fleet.members.insert(NodeId(member.node), Arc::new(decoded));
@@ -514,11 +522,7 @@ impl TryFrom<wire::Fleet> for Fleet {
             fleet.port_reservations.insert(app, ports);
         }
         fleet.ports = fleet.held_ports().map_err(|reason| corrupt(&reason))?;
-        if fleet.time == Timestamp(0) {
-            // Snapshots from before `Fleet::time` existed lack it; their event timestamps use the same clock.
-            let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();
-            fleet.time = fleet.latest_timestamp().max(events);
-        }
+        migration::wire::complete_snapshot(&mut fleet);
         Ok(fleet)
     }
 }
@@ -618,7 +622,16 @@ fn write_app(name: String, app: &App) -> wire::App {
             short: scale.short,
         }),
         targets: app.targets.iter().map(write_target).collect(),
+        sync: app.sync.map(write_sync),
     }
+}
+
+pub(super) fn write_sync(state: SyncState) -> wire::SyncState {
+    wire::SyncState { sent: state.sent.0, held: state.held }
+}
+
+pub(super) fn read_sync(wire: wire::SyncState) -> SyncState {
+    SyncState { sent: FileDigest(wire.sent), held: wire.held }
 }
 
 fn write_target((target, setting): (&String, &TargetSetting)) -> wire::TargetSetting {
@@ -665,6 +678,7 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
             short: scale.short,
         }),
         targets: app.targets.into_iter().map(read_target).collect(),
+        sync: app.sync.map(read_sync),
     };
     fleet.apps.insert(name, Arc::new(decoded));
     Ok(())

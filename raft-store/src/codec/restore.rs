@@ -8,11 +8,11 @@ use super::{
     command::{read_balancer, write_balancer},
     corrupt,
     fleet::{read_history, write_history},
-    read_app_name, read_port, required,
+    read_app_name, read_json, read_port, required, write_json,
 };
-use crate::{DeferredBalancer, PortsByNode, RestoreChange};
+use crate::{Deferral, DeferredBalancer, PortsByNode, Reservation, RestoreChange, fleet::migration};
 
-pub(super) mod wire {
+pub(crate) mod wire {
     use prost::{Message, Oneof};
 
     use super::super::{command::wire::Balancer, fleet::wire::HistoryEntry};
@@ -45,6 +45,9 @@ pub(super) mod wire {
         pub(crate) app: String,
         #[prost(message, repeated, tag = "2")]
         pub(crate) nodes: Vec<NodePorts>,
+        /// Each as JSON.
+        #[prost(bytes = "vec", repeated, tag = "3")]
+        pub(crate) hosts: Vec<Vec<u8>>,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -61,13 +64,15 @@ pub(super) mod wire {
         pub(crate) node: String,
         #[prost(message, optional, tag = "2")]
         pub(crate) balancer: Option<Balancer>,
+        #[prost(bool, tag = "3")]
+        pub(crate) is_inactive: bool,
     }
 }
 
 pub(super) fn write_change(change: &RestoreChange) -> wire::Restore {
     let step = match change {
         RestoreChange::ReservePorts { apps } => {
-            let apps = apps.iter().map(|(app, ports)| write_reservation(app, ports)).collect();
+            let apps = apps.iter().map(|(app, reserved)| write_reservation(app, reserved)).collect();
             wire::Step::ReservePorts(wire::Reservations { apps })
         }
         RestoreChange::DeferBalancer { name, deferred } => {
@@ -93,28 +98,42 @@ pub(super) fn read_change(restore: wire::Restore) -> Result<RestoreChange, Decod
     })
 }
 
-pub(super) fn write_reservation(app: &AppName, by_node: &PortsByNode) -> wire::Reservation {
-    let nodes = by_node.iter().map(|(node, ports)| wire::NodePorts {
+pub(super) fn write_reservation(app: &AppName, reserved: &Reservation) -> wire::Reservation {
+    let nodes = reserved.ports.iter().map(|(node, ports)| wire::NodePorts {
         node: node.clone(),
         ports: ports.iter().copied().map(u32::from).collect(),
     });
-    wire::Reservation { app: app.to_string(), nodes: nodes.collect() }
+    wire::Reservation {
+        app: app.to_string(),
+        nodes: nodes.collect(),
+        hosts: reserved.hosts.iter().map(write_json).collect(),
+    }
 }
 
-pub(super) fn read_reservation(wire: wire::Reservation) -> Result<(AppName, PortsByNode), DecodeError> {
+pub(super) fn read_reservation(mut wire: wire::Reservation) -> Result<(AppName, Reservation), DecodeError> {
+    migration::wire::read_reservation(&mut wire);
     let mut by_node = PortsByNode::new();
     for wire::NodePorts { node, ports } in wire.nodes {
         by_node.insert(node, ports.into_iter().map(read_port).collect::<Result<_, _>>()?);
     }
-    Ok((read_app_name(&wire.app)?, by_node))
+    let hosts = wire.hosts.iter().map(|json| read_json(json)).collect::<Result<_, _>>()?;
+    Ok((read_app_name(&wire.app)?, Reservation { ports: by_node, hosts }))
 }
 
 pub(super) fn write_deferred(name: &str, deferred: &DeferredBalancer) -> wire::DeferredBalancer {
     let balancer = Some(write_balancer(name, &deferred.balancer));
-    wire::DeferredBalancer { node: deferred.node.clone(), balancer }
+    let node = deferred.node_name().unwrap_or_default().to_owned();
+    wire::DeferredBalancer { node, balancer, is_inactive: deferred.is_inactive() }
 }
 
-pub(super) fn read_deferred(wire: wire::DeferredBalancer) -> Result<(String, DeferredBalancer), DecodeError> {
+pub(super) fn read_deferred(
+    mut wire: wire::DeferredBalancer,
+) -> Result<(String, DeferredBalancer), DecodeError> {
+    migration::wire::read_deferred(&mut wire);
     let (name, balancer) = read_balancer(required(wire.balancer, "missing balancer")?)?;
-    Ok((name, DeferredBalancer { node: wire.node, balancer }))
+    let deferral = match wire.is_inactive {
+        true => Deferral::Inactive { node: Some(wire.node).filter(|node| !node.is_empty()) },
+        false => Deferral::UntilJoined { node: wire.node },
+    };
+    Ok((name, DeferredBalancer { deferral, balancer }))
 }

@@ -1,24 +1,17 @@
-//! Declares each command once: its format level, what it conflicts with, what it does in a team, and its text in the
-//! audit log. A new command does not compile until it is listed here.
+//! Declares each command once: what it conflicts with, what it does in a team, and its text in the audit log. A new
+//! command does not compile until it is listed here.
 
 use std::fmt;
 
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::AppName;
 
 use crate::{
-    Availability, CERTIFICATES_MAX, CertificateChange, Change, Extension, Fleet,
-    FormatLevel::{self, V0_2, V0_3, V0_5, V0_6},
-    Invitation, Object, OrderChange, RestoreChange, RolloutAction, TargetOverride, Transition, TrustChange,
-    VoterPreference,
-    schema_version::RequiredVersion,
+    Availability, CertificateChange, Change, Fleet, IssuanceChange, Object, OrderChange, RestoreChange,
+    RolloutAction, TargetOverride, TrustChange, VoterPreference,
 };
 
 #[derive(Default)]
 pub(crate) struct Properties<'a> {
-    /// `None` if every version supports the command.
-    pub(crate) since: Option<RequiredVersion>,
-    /// The specs that it stores, which may require a later format level.
-    pub(crate) specs: Vec<&'a AppSpec>,
     pub(crate) conflicts: Vec<ConflictKey>,
     /// The apps whose unfinished rollouts it may end.
     supersedes: Vec<&'a AppName>,
@@ -40,164 +33,85 @@ pub(crate) enum TeamEffect {
     Remove(Object),
 }
 
-const MTLS: &str = "clusters with mTLS";
-const PIPELINE_TOKENS: &str = "tokens that end their certificates";
-
 impl Change {
     pub(crate) fn properties(&self) -> Properties<'_> {
         let base = Properties::default();
         match self {
-            Self::Tell { source, .. } if source.is_empty() => {
-                base.since(V0_5, "customer domains and a second CA")
-            }
             Self::InitCluster { .. }
+            | Self::FoundCluster { .. }
             | Self::AddMember { .. }
+            | Self::AdmitMember { .. }
+            | Self::ReplaceMember(_)
             | Self::UpdateMember { .. }
             | Self::SetAvailability { .. }
+            | Self::SetBallot { .. }
             | Self::DrainNode { .. } => base.members(),
-            Self::FoundCluster { .. } | Self::AdmitMember { .. } => base.members().since(V0_2, MTLS),
-            Self::SetBallot { .. } => base.members().since(V0_2, "promoting or demoting voters"),
-            Self::ReplaceMember(_) => base.members().since(V0_3, "nodes that rejoin in place"),
-            Self::ClearAlarms { .. } => base.since(V0_3, "nodes that rejoin in place"),
-            Self::ApplyApps { apps } => {
-                let specs = apps.iter().map(|app| &app.spec);
-                base.stores(specs.clone()).replaces(specs.map(|spec| &spec.name)).owns_apps(TeamEffect::Apply)
+            Self::ApplyApps { apps } | Self::SyncApps { apps } => {
+                base.replaces(apps.iter().map(|app| &app.spec.name)).owns_apps(TeamEffect::Apply)
             }
             Self::RestoreApps { apps } => {
-                let specs = apps.iter().map(|app| &app.apply.spec);
-                let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
-                base.since(V0_2, "restoring app history from a backup")
-                    .stores(specs.clone().chain(past))
-                    .replaces(specs.map(|spec| &spec.name))
-                    .owns_apps(TeamEffect::Put)
+                base.replaces(apps.iter().map(|app| &app.apply.spec.name)).owns_apps(TeamEffect::Put)
             }
             Self::Rollback { app, .. } => base.replaces([app]).owns_apps(TeamEffect::Apply),
             Self::DeleteApp { app, .. } => base.replaces([app]),
-            Self::Steer { app, .. } | Self::ScaleApp { app, .. } => base.app(app),
-            Self::SetTarget { app, .. } => base.app(app).since(V0_2, "manual target overrides"),
-            Self::SetServingTarget { app, .. } => {
-                base.app(app).since(V0_3, "overriding a target that is not in the newest spec")
-            }
-            Self::PurgeCache(_) => base.since(V0_3, "the HTTP cache"),
-            Self::Module { .. } => base.since(V0_2, "filters"),
-            Self::Tell { .. } => base.since(V0_2, "sync events"),
-            Self::Restore(RestoreChange::PrependVersion { entry }) => base
-                .since(crate::FormatLevel::V0_6, "restoring a history of over 2 MiB")
-                .stores(std::iter::once(entry.spec.as_ref()))
-                .app(&entry.spec.name),
-            Self::Restore(_) => base.since(V0_3, "port reservations and deferred balancers"),
-            Self::Team(_) => base.since(V0_3, "teams"),
-            Self::PutBalancer { .. } | Self::RemoveBalancer { .. } | Self::TakeControl { .. } => base,
-            Self::Trust(change) => of_trust(change),
-            Self::Certificate(change) => of_certificate(change),
-            Self::Coordinate { transition, .. } => of_transition(transition),
-            Self::By { change, .. } => Properties { in_team: None, ..change.properties() }.since(V0_2, MTLS),
-            Self::InTeam { change, .. } => {
-                Properties { in_team: None, ..change.properties() }.since(V0_3, "teams")
+            Self::Steer { app, .. }
+            | Self::ScaleApp { app, .. }
+            | Self::SetTarget { app, .. }
+            | Self::SetServingTarget { app, .. } => base.app(app),
+            Self::Restore(RestoreChange::PrependVersion { entry }) => base.app(&entry.spec.name),
+            Self::Restore(RestoreChange::ReservePorts { .. } | RestoreChange::DeferBalancer { .. })
+            | Self::ClearAlarms { .. }
+            | Self::PurgeCache(_)
+            | Self::Module { .. }
+            | Self::Domain(_)
+            | Self::Issuance(_)
+            | Self::RecordSyncEvent { .. }
+            | Self::Team(_)
+            | Self::PutBalancer { .. }
+            | Self::RemoveBalancer { .. }
+            | Self::Finalize
+            | Self::TakeControl { .. } => base,
+            Self::Trust(change) => Properties { in_team: trust_effect(change), ..base },
+            Self::Certificate(change) => Properties { in_team: certificate_effect(change), ..base },
+            Self::Coordinate { transition, .. } => match transition.app() {
+                Some(app) => base.app(app),
+                None => base.members(),
+            },
+            Self::By { change, .. } | Self::InTeam { change, .. } => {
+                Properties { in_team: None, ..change.properties() }
             }
         }
     }
 
     /// The apps whose unfinished rollouts this command may end.
-    #[doc(hidden)]
     pub fn superseded_apps(&self) -> Vec<&AppName> {
         self.properties().supersedes
     }
 }
 
-fn of_trust(change: &TrustChange) -> Properties<'_> {
-    let base = Properties::default().since(V0_2, MTLS);
+/// A team can make no other change of this kind.
+fn trust_effect(change: &TrustChange) -> Option<TeamEffect> {
     match change {
-        TrustChange::PutUser { .. } => base.in_team(TeamEffect::Put(Vec::new())),
-        TrustChange::PutSecret { name, .. } => {
-            base.in_team(TeamEffect::Put(vec![Object::Secret(name.clone())]))
-        }
-        TrustChange::RemoveSecret { name } => base.in_team(TeamEffect::Remove(Object::Secret(name.clone()))),
-        TrustChange::RevokeToken { .. } => base.since(V0_6, PIPELINE_TOKENS),
-        TrustChange::Invite { invitation, .. } if invitation.has_dependents_or_parent() => {
-            base.since(V0_6, PIPELINE_TOKENS)
-        }
-        TrustChange::RestoreUsers { tokens, .. }
-            if tokens.values().any(Invitation::has_dependents_or_parent) =>
-        {
-            base.since(V0_6, PIPELINE_TOKENS)
-        }
-        TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. } => {
-            base.since(V0_3, "recovery keys")
-        }
-        TrustChange::RetireAuthority => base.since(V0_3, "tokens that outlive a CA rotation"),
-        TrustChange::Invite { .. }
-        | TrustChange::Uninvite { .. }
-        | TrustChange::RemoveUser { .. }
-        | TrustChange::AddKey { .. }
-        | TrustChange::AddAuthority { .. }
-        | TrustChange::DropAuthorities
-        | TrustChange::Secure { .. }
-        | TrustChange::Certified
-        | TrustChange::Close
-        | TrustChange::Reopen
-        | TrustChange::Refused { .. } => base,
+        TrustChange::PutUser { .. } => Some(TeamEffect::Put(Vec::new())),
+        TrustChange::PutSecret { name, .. } => Some(TeamEffect::Put(vec![Object::Secret(name.clone())])),
+        TrustChange::RemoveSecret { name } => Some(TeamEffect::Remove(Object::Secret(name.clone()))),
+        _ => None,
     }
 }
 
-fn of_certificate(change: &CertificateChange) -> Properties<'_> {
-    let base = Properties::default().since(V0_2, "certificates stored in the fleet");
+fn certificate_effect(change: &CertificateChange) -> Option<TeamEffect> {
     let object = |name: &String| Object::Certificate(name.clone());
     match change {
-        CertificateChange::Put { name, .. } => base.in_team(TeamEffect::Put(vec![object(name)])),
-        CertificateChange::PutAll { certificates } => base
-            .since(V0_3, format!("more than {CERTIFICATES_MAX} certificates"))
-            .in_team(TeamEffect::Put(certificates.iter().map(|(name, _)| object(name)).collect())),
-        CertificateChange::Remove { name } => base.in_team(TeamEffect::Remove(object(name))),
-        CertificateChange::Order(
-            OrderChange::Issuer { settings } | OrderChange::SwitchIssuer { settings },
-        ) if settings.has_fields_since_0_5() => {
-            base.since(V0_5, "`max_orders`, `order_period`, `dns_servers` and `fallback` in `[acme]`")
+        CertificateChange::Put { name, .. } => Some(TeamEffect::Put(vec![object(name)])),
+        CertificateChange::PutAll { certificates } => {
+            Some(TeamEffect::Put(certificates.iter().map(|(name, _)| object(name)).collect()))
         }
-        CertificateChange::Order(OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. }) => {
-            base.since(V0_3, "independent ACME orders")
-        }
-        CertificateChange::ReplaceRoot(_) => base.since(V0_6, "replacing the internal CA"),
-        CertificateChange::Order(_) | CertificateChange::Found(_) => base,
-    }
-}
-
-fn of_transition(transition: &Transition) -> Properties<'_> {
-    let base = match transition.app() {
-        Some(app) => Properties::default().app(app),
-        None => Properties::default().members(),
-    };
-    match transition {
-        Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => {
-            base.since(V0_3, "nodes that join during a rollout")
-        }
-        Transition::Advance { .. }
-        | Transition::Complete { .. }
-        | Transition::RollBack { .. }
-        | Transition::RolledBack { .. }
-        | Transition::Pause { .. }
-        | Transition::Assign { .. }
-        | Transition::Forget { .. }
-        | Transition::Place { .. }
-        | Transition::Note { .. }
-        | Transition::ChoosePorts { .. }
-        | Transition::AdvanceDrain { .. }
-        | Transition::TellPresence { .. }
-        | Transition::Scale { .. } => base,
+        CertificateChange::Remove { name } => Some(TeamEffect::Remove(object(name))),
+        CertificateChange::ReplaceRoot(_) | CertificateChange::Order(_) | CertificateChange::Found(_) => None,
     }
 }
 
 impl<'a> Properties<'a> {
-    /// Requires at least `level`. `feature` completes the error "n2 runs 0.2.0, which does not support …".
-    fn since(self, level: FormatLevel, feature: impl Into<String>) -> Self {
-        let later = self.since.filter(|required| required.since > level);
-        Self { since: later.or_else(|| Some(RequiredVersion::new(level, feature))), ..self }
-    }
-
-    fn stores(self, specs: impl Iterator<Item = &'a AppSpec>) -> Self {
-        Self { specs: specs.collect(), ..self }
-    }
-
     fn members(self) -> Self {
         Self { conflicts: vec![ConflictKey::Members], ..self }
     }
@@ -213,14 +127,10 @@ impl<'a> Properties<'a> {
         Self { conflicts, supersedes, ..self }
     }
 
-    fn in_team(self, effect: TeamEffect) -> Self {
-        Self { in_team: Some(effect), ..self }
-    }
-
     /// In a team, it has this effect on the apps that it replaces.
     fn owns_apps(self, effect: fn(Vec<Object>) -> TeamEffect) -> Self {
         let apps = self.supersedes.iter().copied().cloned().map(Object::App).collect();
-        self.in_team(effect(apps))
+        Self { in_team: Some(effect(apps)), ..self }
     }
 }
 
@@ -259,7 +169,7 @@ impl Fleet {
             },
             Change::DrainNode { node, leaves: false, .. } => format!("drain node {}", self.node_name(*node)),
             Change::DrainNode { node, .. } => format!("remove node {}", self.node_name(*node)),
-            Change::ApplyApps { apps } => {
+            Change::ApplyApps { apps } | Change::SyncApps { apps } => {
                 let names: Vec<_> = apps.iter().map(|app| app.spec.name.to_string()).collect();
                 format!("apply {}", names.join(", "))
             }
@@ -298,12 +208,13 @@ impl Fleet {
             Change::PurgeCache(purge) => format!("purge the cache of {}", purge.app),
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
-            Change::Tell { source, .. } => match change.extension() {
-                None => format!("report the sync from {source}"),
-                Some(Extension::Domain(change)) => change.to_string(),
-                Some(Extension::Budgets(_)) => "store the budgets of the CAs".to_owned(),
-                Some(Extension::FallbackAccount(_)) => "store the account with the fallback CA".to_owned(),
-            },
+            Change::RecordSyncEvent { source, .. } => format!("report the sync from {source}"),
+            Change::Domain(change) => change.to_string(),
+            Change::Issuance(IssuanceChange::Budgets(_)) => "store the budgets of the CAs".to_owned(),
+            Change::Issuance(IssuanceChange::FallbackAccount(_)) => {
+                "store the account with the fallback CA".to_owned()
+            }
+            Change::Finalize => "finalize the upgrade".to_owned(),
             Change::Trust(change) => match change {
                 TrustChange::Invite { name, .. } => format!("create invitation {name}"),
                 TrustChange::Uninvite { name } | TrustChange::RevokeToken { name } => {

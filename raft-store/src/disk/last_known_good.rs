@@ -247,7 +247,7 @@ mod tests {
         };
         let domain = Domain::new(AppName::parse("web").unwrap(), Timestamp(1));
         let domain = Domain { certificate: Some(certificate), ..domain };
-        Arc::make_mut(&mut state.fleet).domains_mut().insert(&format!("{number}.test"), domain);
+        Arc::make_mut(&mut state.fleet).domains.insert(&format!("{number}.test"), domain);
         state
     }
 
@@ -274,7 +274,7 @@ mod tests {
             file.write(&state).unwrap();
             assert!(size() < 6 * first, "{} of {first} bytes", size());
         }
-        Arc::make_mut(&mut state.fleet).domains_mut().remove("8.test");
+        Arc::make_mut(&mut state.fleet).domains.remove("8.test");
         file.write(&state).unwrap();
         assert!(LastKnownGoodFile::open(dir.path()).1 == Some(state));
     }

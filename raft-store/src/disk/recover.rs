@@ -26,7 +26,7 @@ use super::{
     sync_dir,
 };
 use crate::{
-    ClusterId, Fleet, FormatLevel, Timestamp, WallClockOffset, codec,
+    ClusterId, Fleet, Timestamp, WallClockOffset, codec,
     types::{LogId, Membership, SnapshotMeta, StorageError, StoredMembership, Vote},
 };
 
@@ -66,7 +66,7 @@ impl Store {
     ) -> Result<Identity, OpenError> {
         let ReplayedStore { identity, fleet: mut saved, last, vote } = replay(dir, options).await?;
         let time = time.max(saved.time);
-        if saved.wall_time(time) < wall_time && saved.supported_level() >= FormatLevel::V0_3 {
+        if saved.wall_time(time) < wall_time {
             saved.cluster.day_offset = WallClockOffset::between(time, wall_time);
         }
         let end = last.map_or(0, |last| last.index + 1);

@@ -38,6 +38,7 @@ struct Shared {
     snapshot_every_bytes: u64,
     /// Bytes appended to the Raft log since the last snapshot.
     log_bytes: AtomicU64,
+    is_snapshot_requested: AtomicBool,
     /// Raft commit index, as last reported to this store.
     committed: AtomicU64,
     poisoned: watch::Sender<Option<Arc<str>>>,
@@ -52,6 +53,7 @@ impl StoreStatus {
             free_space_min_bytes: options.free_space_min_bytes,
             snapshot_every_bytes: options.snapshot_every_bytes,
             log_bytes: AtomicU64::new(0),
+            is_snapshot_requested: AtomicBool::new(false),
             committed: AtomicU64::new(0),
             poisoned: watch::Sender::new(None),
             closing: AtomicBool::new(false),
@@ -104,10 +106,19 @@ impl StoreStatus {
         self.shared.closing.load(Ordering::Relaxed)
     }
 
-    /// Whether the log has grown by `StoreOptions::snapshot_every_bytes` since the last snapshot, so that
+    /// Whether an upgrade was finalized, or the log has grown by `StoreOptions::snapshot_every_bytes`, so that
     /// `raft.trigger().snapshot()` is due. openraft's own policy only counts entries.
     pub fn wants_snapshot(&self) -> bool {
         self.shared.log_bytes.load(Ordering::Relaxed) >= self.shared.snapshot_every_bytes
+            || self.shared.is_snapshot_requested.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn request_snapshot(&self) {
+        self.shared.is_snapshot_requested.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn clear_snapshot_request(&self) {
+        self.shared.is_snapshot_requested.store(false, Ordering::Relaxed);
     }
 
     /// Returns a watch receiver for a failure of the Raft store. Its value becomes `Some(reason)` at the first failed

@@ -202,7 +202,7 @@ impl Fleet {
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
         }
-        self.domains_mut().restart_orders(keeps_open);
+        self.domains.restart_orders(keeps_open);
         self.record_event(at, None, None, format!("ACME directory set to {}", settings.directory));
         let issuer = Issuer { settings: settings.clone(), account: account.unwrap_or_default() };
         self.issuer = Some(Arc::new(issuer));
@@ -254,11 +254,11 @@ mod tests {
         let (mut fleet, OrderChange::Begin { order: open, .. }) = (fleet(), begin("one")) else { panic!() };
         let domain = crate::Domain::new(flotilla_spec::AppName::parse("web").unwrap(), Timestamp(0));
         let open = Some(Order { open: Some(open), ..Order::default() }.into());
-        fleet.domains_mut().insert("a.test", crate::Domain { order: open, ..domain });
+        fleet.domains.insert("a.test", crate::Domain { order: open, ..domain });
         for (directory, challenges) in [("https://one.example/dir", 1), ("https://two.example/dir", 0)] {
             let settings = Acme { directory: directory.to_owned(), http_port: 81, ..Acme::default() };
             order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
-            assert_eq!(fleet.domains().challenges().len(), challenges);
+            assert_eq!(fleet.domains.challenges().len(), challenges);
         }
     }
 

@@ -13,9 +13,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     APPS_MAX, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object, Rollout,
-    RolloutState, Scale, Step, TargetSetting, Timestamp, assignment::stale, port::PortClaims,
+    RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp, assignment::stale,
+    port::PortClaims, sync::Author,
 };
-use crate::{AppChanged, ApplyApp, FormatLevel, Outcome, Rejection, Reply, RestoreApp};
+use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 
 /// The replicated state of an app: its latest spec, the config generation that serves its traffic, and its version
 /// history.
@@ -40,6 +41,8 @@ pub struct App {
     /// Drain and weight overrides set by operators, keyed by the target as written in the spec or by an address that it
     /// resolves to.
     pub targets: BTreeMap<String, TargetSetting>,
+    /// `None` until `flotilla sync` has sent a spec of the app.
+    pub sync: Option<SyncState>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -105,9 +108,7 @@ struct Proposal {
     version: u64,
     /// The app's initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
-    /// Whether the app is being restored from a backup. If so, the automatically allocated ports recorded in the backup
-    /// take precedence over the app's current ones.
-    is_restored: bool,
+    author: Author,
 }
 
 impl Fleet {
@@ -159,19 +160,20 @@ impl Fleet {
         std::iter::once(&app.spec).chain(serving.map(|serving| &serving.spec))
     }
 
-    pub(super) fn apply_apps(&mut self, at: LogPosition, apps: &[ApplyApp]) -> ApplyResult {
+    pub(super) fn apply_apps(&mut self, at: LogPosition, apps: &[ApplyApp], author: Author) -> ApplyResult {
         let proposals = apps.iter().map(|app| {
-            Proposal::new(Arc::new(app.spec.clone()), app.if_version, &app.placed, Cause::Applied)
+            Proposal::new(Arc::new(app.spec.clone()), app.if_version, &app.placed, Cause::Applied, author)
         });
         self.apply_proposals(at, proposals.collect())
     }
 
     pub(super) fn restore_apps(&mut self, at: LogPosition, apps: &[RestoreApp]) -> ApplyResult {
-        let proposals = apps.iter().map(|RestoreApp { apply, version, past }| {
+        let proposals = apps.iter().map(|RestoreApp { apply, version, past, sync }| {
             check_restored_history(&apply.spec.name, *version, past)?;
             let spec = Arc::new(apply.spec.clone());
-            let proposal = Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied);
-            Ok(Proposal { version: *version, past: past.clone(), is_restored: true, ..proposal })
+            let proposal =
+                Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied, Author::Restore(*sync));
+            Ok(Proposal { version: *version, past: past.clone(), ..proposal })
         });
         let proposals = proposals.collect::<Result<_, Rejection>>()?;
         self.apply_proposals(at, proposals)
@@ -205,7 +207,7 @@ impl Fleet {
             Rejection::NoSuchVersion { app: app.clone(), version }
         })?;
         let cause = Cause::RolledBackTo { version: entry.version };
-        let proposal = Proposal::new(entry.spec.clone(), if_version, placed, cause);
+        let proposal = Proposal::new(entry.spec.clone(), if_version, placed, cause, Author::Rollback);
         self.apply_proposals(at, vec![proposal])
     }
 
@@ -259,14 +261,14 @@ impl Fleet {
             return Err(Rejection::TooManyApps { max: APPS_MAX });
         }
         // Restored apps are exempt, so a team gets its apps back even if its quota has since been lowered.
-        self.check_app_quotas(proposals.iter().filter(|one| !one.is_restored).map(|one| &*one.spec))?;
+        self.check_app_quotas(proposals.iter().filter(|one| !one.is_restored()).map(|one| &*one.spec))?;
         let mut claims = PortClaims::default();
         let changes = || proposals.iter().filter(|proposal| !self.is_unchanged(proposal));
         changes().for_each(|proposal| claims.record_change(&proposal.spec, &proposal.placed));
         for proposal in changes() {
             self.check_stageable(at, proposal)?;
             self.check_domains_against(&proposal.spec)?;
-            if proposal.is_restored {
+            if proposal.is_restored() {
                 claims.restored.insert(proposal.spec.name.clone());
             }
             for node in &proposal.placed {
@@ -287,7 +289,7 @@ impl Fleet {
         }
         let apps = validated.into_iter().map(|(proposal, ports)| match ports {
             Some(ports) => self.stage(at, &proposal, ports),
-            None => self.unchanged_result(&proposal.spec.name),
+            None => self.keep(&proposal),
         });
         Ok(Reply::Apps { apps: apps.collect() })
     }
@@ -322,7 +324,12 @@ impl Fleet {
         proposal.placed.iter().try_for_each(|node| self.member(*node).map(|_| ()))
     }
 
-    fn unchanged_result(&self, app: &AppName) -> AppChanged {
+    /// Makes no new version, but records that sync has sent the latest one.
+    fn keep(&mut self, proposal: &Proposal) -> AppChanged {
+        let app = &proposal.spec.name;
+        if matches!(proposal.author, Author::Sync) {
+            self.set_sync_state(app, self.sync_state_after(&proposal.spec, Author::Sync));
+        }
         let record = &self.apps[app];
         AppChanged {
             app: app.clone(),
@@ -340,6 +347,7 @@ impl Fleet {
     ) -> AppChanged {
         let name = &proposal.spec.name;
         let generation = GenerationId(at.index);
+        let sync = self.sync_state_after(&proposal.spec, proposal.author);
         self.supersede(at, name);
         let previous = self.apps.get(name).cloned();
         let live = previous.as_ref().filter(|app| !app.deleted);
@@ -380,6 +388,7 @@ impl Fleet {
             deleted: false,
             scale,
             targets,
+            sync,
         };
         self.apps.insert(name.clone(), Arc::new(app));
         for (node, ports) in ports {
@@ -402,14 +411,13 @@ impl Fleet {
     }
 
     /// Drops the oldest versions, except the last two that completed: the stable one, and the target of a rollback.
-    /// Version 0.4 drops those too, and so does this one while any member runs it.
     fn trim_history(&mut self, history: &mut VecDeque<HistoryEntry>) {
         while history.len() > HISTORY_MAX {
             let has_completed = |index: &usize| history[*index].outcome == Some(RolloutState::Completed);
             let kept = Vec::from_iter((0..history.len()).rev().filter(has_completed).take(2));
             let oldest = (0..history.len()).take_while(|index| kept.contains(index)).count();
-            if oldest > 0 && self.supported_level() >= FormatLevel::V0_5 {
-                self.enter_level(FormatLevel::V0_5);
+            if oldest > 0 && self.follows(Rule::KeptVersions) {
+                self.record_rule_use();
                 history.remove(oldest);
             } else {
                 history.pop_front();
@@ -526,10 +534,21 @@ impl App {
 }
 
 impl Proposal {
-    fn new(spec: Arc<AppSpec>, if_version: Option<u64>, placed: &[NodeId], cause: Cause) -> Self {
+    fn new(
+        spec: Arc<AppSpec>,
+        if_version: Option<u64>,
+        placed: &[NodeId],
+        cause: Cause,
+        author: Author,
+    ) -> Self {
         let digest = spec_digest(&spec);
         let placed = placed.iter().copied().collect();
-        Self { spec, digest, if_version, placed, cause, version: 1, past: Vec::new(), is_restored: false }
+        Self { spec, digest, if_version, placed, cause, version: 1, past: Vec::new(), author }
+    }
+
+    /// If so, the ports that were allocated in the backup take precedence over the app's current ones.
+    fn is_restored(&self) -> bool {
+        matches!(self.author, Author::Restore(_))
     }
 }
 

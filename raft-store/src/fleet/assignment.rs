@@ -20,8 +20,8 @@ use std::sync::Arc;
 use flotilla_spec::AppName;
 use imbl::OrdMap;
 
-use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp};
-use crate::{FormatLevel, Rejection};
+use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp, port::PortClaims};
+use crate::Rejection;
 
 /// The state that a config generation should be in on a node: prepared, serving, draining or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -255,9 +255,8 @@ impl Fleet {
             Some((Desired::Drain | Desired::Remove, ports)) => ports,
             None => {
                 let spec = Arc::clone(&self.generation(app, generation)?.spec);
-                self.choose_ports_at(FormatLevel::V0_3, node, &spec).or_else(|_| {
-                    self.choose_ports(node, &spec).inspect(|_| self.enter_level(FormatLevel::V0_5))
-                })?
+                self.choose_free_ports(PortClaims::default(), node, &spec)
+                    .or_else(|_| self.choose_ports(node, &spec).inspect(|_| self.record_rule_use()))?
             }
         };
         let name = self.member(node)?.name.clone();

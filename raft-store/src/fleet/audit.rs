@@ -31,20 +31,14 @@ impl Fleet {
         if self.audit.len() >= AUDITS_MAX {
             self.audit.pop_front();
         }
-        let refusal = result
-            .as_ref()
-            .err()
-            .map(|rejection| truncate_text(self.worded_for_members(rejection.to_string())))
-            .unwrap_or_default();
-        let (who, what) = (
-            truncate_text(who.to_owned()),
-            truncate_text(self.worded_for_members(self.describe_change(change))),
-        );
+        let refusal =
+            result.as_ref().err().map(|rejection| truncate_text(rejection.to_string())).unwrap_or_default();
+        let (who, what) = (truncate_text(who.to_owned()), truncate_text(self.describe_change(change)));
         self.audit.push_back(Arc::new(Audit { index: at.index, time: at.wall_time, who, what, refusal }));
     }
 }
 
-fn truncate_text(mut text: String) -> String {
+pub(super) fn truncate_text(mut text: String) -> String {
     if text.len() > EVENT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX - '…'.len_utf8()));
         text.push('…');

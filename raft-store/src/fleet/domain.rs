@@ -317,7 +317,7 @@ impl Fleet {
 
     /// Keeps an apply, a rollback and a restore from ending the traffic of a domain.
     pub(super) fn check_domains_against(&self, spec: &AppSpec) -> Result<(), Rejection> {
-        let (domains, app) = (self.domains(), &spec.name);
+        let (domains, app) = (&self.domains, &spec.name);
         if spec.domains.is_none() {
             self.check_has_no_domains(app)?;
         }
@@ -330,7 +330,7 @@ impl Fleet {
 
     /// Ordering their certificates again can take weeks.
     pub(super) fn check_has_no_domains(&self, app: &AppName) -> Result<(), Rejection> {
-        match self.domains().counts(app).all {
+        match self.domains.counts(app).all {
             0 => Ok(()),
             count => {
                 Err(conflict(&format!("app {app} has domains ({count}), and would no longer serve them")))
@@ -342,7 +342,7 @@ impl Fleet {
         let event =
             matches!(change, DomainChange::Add { is_on_demand: false, .. } | DomainChange::Remove { .. })
                 .then(|| change.to_string());
-        let (mut domains, mut event_app) = (self.domains().clone(), None);
+        let (mut domains, mut event_app) = (self.domains.clone(), None);
         match change {
             DomainChange::Add { app, hosts, moved_from, is_on_demand } => {
                 if self.specs_in_use(self.live_app(&app)?).any(|spec| spec.domains.is_none()) {
@@ -422,11 +422,11 @@ impl Fleet {
             let why = format!("a region can have at most {DOMAINS_MAX} domains");
             return Err(Rejection::QuotaExceeded { why });
         }
-        if domains.is_shared_with(self.domains()) {
+        if domains.is_shared_with(&self.domains) {
             return Ok(());
         }
         let mut after = self.clone();
-        *after.domains_mut() = domains;
+        after.domains = domains;
         if let Some(team) = event_app.as_ref().and_then(|app| self.teams.team_of_app(app)) {
             after.check_host_quota(team, self)?;
         }

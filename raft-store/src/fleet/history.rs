@@ -9,7 +9,7 @@ use std::sync::Arc;
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{EVENTS_MAX, Event, Fleet, Timestamp};
-use crate::{FormatLevel, RECOVERY_INDEX_GAP};
+use crate::RECOVERY_INDEX_GAP;
 
 /// Identifies a cluster event independently of its message text, which may differ between software versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,8 +53,8 @@ impl Fleet {
         let applied = self.apps.values().map(|app| app.wanted.0);
         let index = requests.chain(audited.map(|id| id.index)).chain(applied).max()?;
         let event = self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id());
-        // Some writes, such as a revocation, record no event. Version 0.4 looks for an id only among the events.
-        event.max(audited.filter(|_| self.supported_level() >= FormatLevel::V0_5))
+        // Some writes, such as a revocation, record no event.
+        event.max(audited)
     }
 
     /// Whether the given event is known never to have been in this cluster's event log. Returns false for an event
@@ -85,7 +85,7 @@ impl Fleet {
             requests: Default::default(),
             ..self.clone()
         };
-        state.cluster.schema_version = 0;
+        state.cluster.format_level = 0;
         for (key, rollout) in self.rollouts.iter().filter(|(_, rollout)| !rollout.reason.is_empty()) {
             let mut rollout = rollout.clone();
             Arc::make_mut(&mut rollout).reason.clear();
@@ -98,7 +98,7 @@ impl Fleet {
             state.modules.insert(*digest, module);
         }
         // Hashing every domain would make each change cost as much as all of them.
-        let domains = std::mem::take(state.domains_mut());
+        let domains = std::mem::take(&mut state.domains);
         let mut digest = state.digest();
         digest.iter_mut().zip(domains.checksum().to_be_bytes()).for_each(|(byte, other)| *byte ^= other);
         digest
@@ -157,7 +157,11 @@ mod tests {
     }
 
     fn record_event(fleet: &mut Fleet, time: u64) {
-        write(fleet, time, Change::Tell { source: "ci".to_owned(), message: "checked".to_owned() });
+        write(
+            fleet,
+            time,
+            Change::RecordSyncEvent { source: "ci".to_owned(), message: "checked".to_owned() },
+        );
     }
 
     fn base() -> Fleet {
@@ -208,16 +212,12 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_an_event_is_missed_once_all_members_can_look_it_up() {
-        for (version, is_missed) in [("0.4.0", false), ("0.5.0", true)] {
-            let mut fleet = base();
-            write(&mut fleet, 4, Change::UpdateMember { node: NodeId(1), member: member("n1", version) });
-            let before = fleet.clone();
-            let change = Box::new(Change::Restore(crate::RestoreChange::ReservePorts { apps: [].into() }));
-            write(&mut fleet, 5, Change::By { who: "ann".to_owned(), change });
-            let last = fleet.last_write().unwrap();
-            assert_eq!([before.lacks_event(last), fleet.lacks_event(last)], [is_missed, false]);
-        }
+    fn a_write_without_an_event_is_missed_too() {
+        let mut fleet = base();
+        let change = Box::new(Change::Restore(crate::RestoreChange::ReservePorts { apps: [].into() }));
+        write(&mut fleet, 5, Change::By { who: "ann".to_owned(), change });
+        let last = fleet.last_write().unwrap();
+        assert_eq!([base().lacks_event(last), fleet.lacks_event(last)], [true, false]);
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl Fleet {
         }
         let bytes: u64 = self.modules.values().map(|module| module.size).sum();
         hold!(bytes <= MODULES_BYTES_MAX, "modules exceed the size limit: {bytes} bytes");
-        for app in self.domains().apps() {
+        for app in self.domains.apps() {
             hold!(
                 self.awaits_restore(app) || self.live_app(app).is_ok_and(|it| it.spec.domains.is_some()),
                 "app {app} does not serve its domains"

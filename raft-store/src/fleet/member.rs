@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::assignment::stale;
 use super::{
     ApplyResult, ClusterId, Controller, DRAIN_DEADLINE, DRAIN_QUIET, Drain, Fleet, LogPosition, NodeId,
-    SCHEMA_VERSION, WallClockOffset,
+    WallClockOffset,
 };
 use crate::{Rejection, Reply};
 
@@ -94,10 +94,7 @@ impl Fleet {
         }
         self.cluster.id = id.clone();
         self.cluster.name = name.to_owned();
-        // A new cluster starts at the level of its first node. Before 0.6, it started at the lowest.
-        let level = Some(crate::FormatLevel::of(&member.binary_version));
-        self.cluster.schema_version =
-            level.filter(|level| *level >= crate::FormatLevel::V0_6).map_or(SCHEMA_VERSION, u32::from);
+        self.enter_first_level(member);
         self.add_member(at, NodeId(1), member)
     }
 

@@ -1,271 +1,236 @@
-//! Reconstructs what format level 5 stores and earlier levels have only in the audit log: which token has issued a
-//! certificate, and who has written a team's secret or certificate.
+//! Format levels, and everything that reads or writes the state of an earlier release. Performs no I/O.
 //!
-//! The result is stored by the log entry that enters level 5, so it is the same on all replicas. Where the audit log no
-//! longer says, the result grants less: a key ends with each token that may have issued it, and only its team has written a
-//! secret.
+//! A new cluster is at the newest level. An upgraded one stays readable for the previous release until one log entry,
+//! [`Change::Finalize`], migrates its state. Until then [`Fleet::admit`] keeps new forms out of the log, because a node
+//! stops at an entry that it cannot decode.
+//!
+//! A store is a snapshot and the entries after it, which must replay to the state that their release had. So never change
+//! what a command does: add a command or a field, or else a [`Rule`].
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{borrow::Cow, fmt};
 
-use super::{Audit, Fleet, Invitee, KeyDigest, Object, Trust};
-use crate::FormatLevel;
+use super::{ApplyResult, Fleet, LogPosition, Member};
+use crate::{CertificateChange, Change, Command, Rejection, Reply, RestoreChange, TrustChange};
 
-const ISSUED: &str = "issue a client certificate to ";
+mod origins;
+mod replay;
+mod sync_label;
+pub(crate) mod wire;
 
-/// What the audit log says about tokens.
-#[derive(Default)]
-struct TokenHistory<'a> {
-    /// The log index at which each token was created.
-    created: BTreeMap<&'a str, u64>,
-    revoked: BTreeSet<&'a str>,
-    /// The fingerprints of the keys that each token has registered.
-    issued: BTreeMap<&'a str, BTreeSet<&'a str>>,
-    /// The last log index at which each user got a certificate from a node before 0.5, which did not name the token.
-    unattributed: BTreeMap<&'a str, u64>,
+pub use origins::describe_new_key;
+pub(super) use replay::Rule;
+pub(super) use sync_label::LABEL as SYNC_STATE_LABEL;
+
+/// The release to which an upgraded cluster can return until it is finalized.
+pub const PREVIOUS_RELEASE: &str = "0.5";
+
+/// A version of the format of log entries, snapshots and specs, named after the first release that has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FormatLevel {
+    V0_1 = 1,
+    V0_2 = 2,
+    V0_3 = 3,
+    V0_5 = 4,
+    V0_6 = 5,
 }
 
-/// Describes the registration of a user's key for the audit log, in the form that the migration reads.
-pub fn describe_new_key(user: &str, token: &str, key: &KeyDigest) -> String {
-    format!("{ISSUED}{user} with {token}, key {}", fingerprint(key))
+impl FormatLevel {
+    const PREVIOUS: Self = Self::V0_5;
+    const NEWEST: Self = Self::V0_6;
+
+    /// The newest level that the release `version` reads, as far as this binary knows.
+    fn of(version: &str) -> Self {
+        let mut numbers = version.split(['.', '-', '+']).map_while(|number| number.parse::<u64>().ok());
+        match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
+            (0, 0 | 1) => Self::V0_1,
+            (0, 2) => Self::V0_2,
+            (0, 3 | 4) => Self::V0_3,
+            (0, 5) => Self::V0_5,
+            _ => Self::V0_6,
+        }
+    }
+}
+
+/// Why a change must wait for an upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TooNew {
+    /// `members` has the name and the version of each member that is behind.
+    #[error("{what} must wait until all nodes are upgraded: {}", MemberVersions(.members))]
+    ForMembers { members: Vec<(String, String)>, what: &'static str },
+    #[error("{what} would keep nodes from returning to {PREVIOUS_RELEASE}, and the upgrade is not finalized")]
+    NotFinalized { what: &'static str },
+    #[error("{name} runs {version}, which is too old for this cluster: upgrade it first")]
+    ForNewcomer { name: String, version: String },
+}
+
+/// What the leader must do with a command.
+#[derive(Debug, PartialEq)]
+pub enum Admission {
+    Propose,
+    /// It is the first apply that changes something, so this goes into the log before it.
+    ProposeAfter(Box<Change>),
+    /// It is an apply that would change nothing. It stays out of the log, and has this result.
+    Reply(ApplyResult),
+}
+
+struct MemberVersions<'a>(&'a [(String, String)]);
+
+impl fmt::Display for MemberVersions<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, (name, version)) in self.0.iter().enumerate() {
+            write!(f, "{}{name} runs {version}", if index == 0 { "" } else { ", " })?;
+        }
+        Ok(())
+    }
 }
 
 impl Fleet {
-    /// Returns this state with the origins of keys and secrets. Below level 5, they are computed for each call.
-    pub fn migrated(&self) -> Cow<'_, Self> {
+    /// Whether the cluster is at the newest format level, so that it cannot return to the previous release.
+    pub fn is_finalized(&self) -> bool {
+        self.has_level(FormatLevel::NEWEST)
+    }
+
+    /// The level that `cluster status` shows. Nothing tells those up to 3 apart any more.
+    pub fn format_level(&self) -> u32 {
+        self.cluster.format_level.max(FormatLevel::V0_3 as u32)
+    }
+
+    /// Whether a process of the release `version` can be part of this cluster.
+    pub fn is_readable_by(&self, version: &str) -> bool {
+        FormatLevel::of(version)
+            >= if self.is_finalized() { FormatLevel::NEWEST } else { FormatLevel::PREVIOUS }
+    }
+
+    /// Decides whether and how a command may enter the log.
+    pub fn admit(&self, command: &Command) -> Result<Admission, TooNew> {
+        if let Some(Member { name, binary_version: version, .. }) = command.change.joining_member()
+            && !self.is_readable_by(version)
+        {
+            return Err(TooNew::ForNewcomer { name: name.clone(), version: version.clone() });
+        }
+        if self.is_finalized() {
+            return Ok(Admission::Propose);
+        }
+        match command.change.inner() {
+            Change::ApplyApps { .. } | Change::SyncApps { .. } => self.admit_apply(command),
+            Change::Finalize => self.check_may_finalize().map(|()| Admission::Propose),
+            other => {
+                new_form(other).map_or(Ok(()), |what| self.check_finalized(what)).map(|()| Admission::Propose)
+            }
+        }
+    }
+
+    fn admit_apply(&self, command: &Command) -> Result<Admission, TooNew> {
+        self.check_may_apply()?;
+        let before = self.finalized();
+        let mut after = before.as_ref().clone();
+        let result = after.apply(self.index + 1, command);
+        if after.apps == before.apps {
+            return Ok(Admission::Reply(result));
+        }
+        let finalize = Box::new(Change::Finalize);
+        let Change::By { who, .. } = &command.change else { return Ok(Admission::ProposeAfter(finalize)) };
+        Ok(Admission::ProposeAfter(Box::new(Change::By { who: who.clone(), change: finalize })))
+    }
+
+    /// Refuses applies while versions are mixed. Each node checks this before it forwards one, because a leader of the
+    /// previous release would read the specs by its own rules.
+    pub fn check_may_apply(&self) -> Result<(), TooNew> {
+        self.check_upgraded("an apply")
+    }
+
+    pub fn check_may_finalize(&self) -> Result<(), TooNew> {
+        self.check_upgraded("finalizing the upgrade")
+    }
+
+    /// Refuses `what` until the upgrade is finalized.
+    pub fn check_finalized(&self, what: &'static str) -> Result<(), TooNew> {
+        self.check_upgraded(what)?;
+        if self.is_finalized() { Ok(()) } else { Err(TooNew::NotFinalized { what }) }
+    }
+
+    fn check_upgraded(&self, what: &'static str) -> Result<(), TooNew> {
+        let members = self.outdated_members();
+        if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what }) }
+    }
+
+    /// The name and the version of each member that must be upgraded before the cluster can be finalized, also if it is
+    /// down.
+    pub fn outdated_members(&self) -> Vec<(String, String)> {
+        let members = self.current_members().map(|(_, member)| member);
+        members
+            .filter(|member| {
+                !self.is_finalized() && FormatLevel::of(&member.binary_version) < FormatLevel::NEWEST
+            })
+            .map(|member| (member.name.clone(), member.binary_version.clone()))
+            .collect()
+    }
+
+    /// Returns this state as it will be once it is finalized, which is what applies and restores decide on.
+    pub fn finalized(&self) -> Cow<'_, Self> {
         let mut fleet = Cow::Borrowed(self);
-        if self.cluster.schema_version < FormatLevel::V0_6.into() {
-            fleet.to_mut().store_origins();
+        if !self.is_finalized() {
+            fleet.to_mut().migrate();
         }
         fleet
     }
 
-    pub(crate) fn store_origins(&mut self) {
-        let applied = || self.audit.iter().map(Arc::as_ref).filter(|entry| entry.refusal.is_empty());
-        if let Some(trust) = &mut self.trust {
-            TokenHistory::read(applied()).store_in(trust);
+    pub(super) fn finalize(&mut self, at: LogPosition) -> ApplyResult {
+        self.check_may_finalize().map_err(|error| Rejection::Stale { why: error.to_string() })?;
+        if !self.is_finalized() {
+            self.migrate();
+            let message = format!("upgrade finalized: no node can return to {PREVIOUS_RELEASE}");
+            self.record_event(at, None, None, message);
         }
-        // A team's own writes end in ` in team NAME`.
-        let puts = applied().filter_map(|entry| Some((entry.what.strip_prefix("put ")?, entry.index)));
-        let last_put: BTreeMap<_, _> = puts.collect();
-        let assigns: BTreeSet<_> =
-            applied().filter(|entry| entry.what.starts_with("assign ")).map(|entry| entry.index).collect();
-        let is_written_by_others = |object: &&Object| {
-            let since = self.teams.owner(object).map_or(0, |owner| owner.since);
-            assigns.contains(&since)
-                || last_put.get(&*object.to_string()).is_some_and(|index| *index >= since)
-        };
-        let keys = self.teams.objects().map(|(object, _)| object).filter(|it| !matches!(it, Object::App(_)));
-        for object in Vec::from_iter(keys.filter(is_written_by_others).cloned()) {
-            self.teams.record_outside_write(&object);
-        }
+        Ok(Reply::Done)
+    }
+
+    fn migrate(&mut self) {
+        self.store_origins();
+        self.store_sync_states();
+        self.enter_level(FormatLevel::NEWEST);
+    }
+
+    /// A new cluster starts at the newest level. One that an earlier release created is only being replayed.
+    pub(super) fn enter_first_level(&mut self, founder: &Member) {
+        let is_new = FormatLevel::of(&founder.binary_version) == FormatLevel::NEWEST;
+        self.enter_level(if is_new { FormatLevel::NEWEST } else { FormatLevel::V0_3 });
+    }
+
+    fn has_level(&self, level: FormatLevel) -> bool {
+        self.cluster.format_level >= level as u32
+    }
+
+    fn enter_level(&mut self, level: FormatLevel) {
+        self.cluster.format_level = self.cluster.format_level.max(level as u32);
+    }
+
+    /// The newest level that every member reads.
+    fn supported_level(&self) -> FormatLevel {
+        let levels = self.current_members().map(|(_, member)| FormatLevel::of(&member.binary_version));
+        levels.min().unwrap_or(FormatLevel::V0_1)
     }
 }
 
-impl<'a> TokenHistory<'a> {
-    fn read(entries: impl Iterator<Item = &'a Audit>) -> Self {
-        let mut history = Self::default();
-        for Audit { index, who, what, .. } in entries {
-            if let Some(id) = what.strip_prefix("create invitation ").or_else(|| what.strip_prefix("invite "))
-            {
-                history.created.insert(id, *index);
-            } else if let Some(id) = what.strip_prefix("revoke ") {
-                history.revoked.insert(id);
-            } else if let Some(user) = what.strip_prefix(ISSUED).or_else(|| issued_by_0_2(what)) {
-                let command = who.split_once('\t').and_then(|(_, command)| command.split_once(" with "));
-                match command.and_then(|(_, origin)| origin.split_once(", key ")) {
-                    Some((id, key)) => drop(history.issued.entry(id).or_default().insert(key)),
-                    None => drop(history.unattributed.insert(user, *index)),
-                }
-            }
+/// Names a change, other than an apply, that the previous release could not replay.
+fn new_form(change: &Change) -> Option<&'static str> {
+    const RESTORE: &str = "a restore";
+    const PIPELINE_TOKEN: &str = "a change of a pipeline's token";
+    match change {
+        Change::RestoreApps { .. }
+        | Change::Restore(RestoreChange::DeferBalancer { .. } | RestoreChange::PrependVersion { .. })
+        | Change::Certificate(CertificateChange::ReplaceRoot(_))
+        | Change::Trust(TrustChange::RestoreUsers { .. }) => Some(RESTORE),
+        Change::Restore(RestoreChange::ReservePorts { apps }) => {
+            apps.values().any(|reserved| !reserved.hosts.is_empty()).then_some(RESTORE)
         }
-        history
+        Change::Trust(TrustChange::RevokeToken { .. }) => Some(PIPELINE_TOKEN),
+        Change::Trust(TrustChange::Invite { invitation, .. }) => {
+            (invitation.keys.is_some() || invitation.parent.is_some()).then_some(PIPELINE_TOKEN)
+        }
+        _ => None,
     }
-
-    /// A token was a pipeline's if it had more than one use. Of one that is gone, only its keys show that.
-    fn store_in(&self, trust: &mut Arc<Trust>) {
-        let is_from = |id: &str, key: &KeyDigest| {
-            self.issued.get(id).is_some_and(|keys| keys.contains(fingerprint(key).as_str()))
-        };
-        let mut bound = Vec::new();
-        for (id, token) in &trust.invitations {
-            let Invitee::User { name, .. } = &token.guest else { continue };
-            let used = self.issued.get(id.as_str()).map_or(0, BTreeSet::len);
-            let Some(user) = trust.users.get(name).filter(|_| token.uses as usize + used > 1) else {
-                continue;
-            };
-            let is_complete = self.created.get(id.as_str()).is_some_and(|created| {
-                self.unattributed.get(name.as_str()).is_none_or(|last| last < created)
-            });
-            let is_unknown = |key| !self.issued.keys().any(|other| is_from(other, key));
-            let keys = user.keys.iter().filter(|key| is_from(id, key) || !is_complete && is_unknown(key));
-            bound.push((id.clone(), keys.copied().collect()));
-        }
-        let has_ended =
-            |id: &str, used| !trust.invitations.contains_key(id) && (used > 1 || self.revoked.contains(id));
-        let ended: BTreeSet<_> = self
-            .issued
-            .iter()
-            .filter(|(id, keys)| has_ended(id, keys.len()))
-            .flat_map(|(_, keys)| keys)
-            .collect();
-        let keys = trust.users.values().flat_map(|user| &user.keys);
-        let ended: BTreeSet<_> =
-            keys.filter(|key| ended.contains(&fingerprint(key).as_str())).copied().collect();
-        if bound.is_empty() && ended.is_empty() {
-            return;
-        }
-        let trust = Arc::make_mut(trust);
-        trust.remove_keys(&ended);
-        for (id, keys) in bound {
-            trust.invitations.entry(id).and_modify(|token| token.keys = Some(keys));
-        }
-    }
-}
-
-fn issued_by_0_2(what: &str) -> Option<&str> {
-    what.strip_circumfix("give ", " a certificate")
-}
-
-fn fingerprint(key: &KeyDigest) -> String {
-    super::Blob(key.0[..16].to_vec()).to_string()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        Blob, Change, ClusterId, Command, Invitation, Role, TeamChange, Timestamp, TrustChange, codec,
-        fleet::testing,
-    };
-
-    /// A fleet with the user `ci` and the team `shop`.
-    struct Log(Fleet);
-
-    impl Log {
-        fn new(version: &str) -> Self {
-            let (mut log, member) = (Self(Fleet::default()), testing::member("n1", version));
-            let (id, name) = (ClusterId("c1".to_owned()), "fra".to_owned());
-            let change = Change::FoundCluster { id, name, member, trust: Trust::default() };
-            log.0.apply(1, &Command { request: None, time: Timestamp(0), change }).unwrap();
-            log.trust(TrustChange::PutUser { name: "ci".to_owned(), role: Role::Admin, apps: Vec::new() });
-            let (grant, revoke, quotas) = Default::default();
-            log.write(
-                "",
-                Change::Team(TeamChange::Update { name: "shop".to_owned(), grant, revoke, quotas }),
-            );
-            log
-        }
-
-        fn try_write(&mut self, command: &str, change: Change) -> bool {
-            let change = Change::By { who: format!("ann\t{command}"), change: Box::new(change) };
-            let command = Command { request: None, time: Timestamp(self.0.index), change };
-            let is_applied = self.0.apply(self.0.index + 1, &command).is_ok();
-            assert_eq!(codec::decode_fleet(&codec::encode_fleet(&self.0)).unwrap(), self.0);
-            is_applied
-        }
-
-        fn write(&mut self, command: &str, change: Change) {
-            assert!(self.try_write(command, change));
-        }
-
-        fn trust(&mut self, change: TrustChange) {
-            self.write("", Change::Trust(change));
-        }
-
-        /// Creates a token as version 0.5 does, and registers `keys` with it.
-        fn token(&mut self, id: &str, uses: u32, keys: &[u8]) {
-            let guest = Invitee::User { name: "ci".to_owned(), secret: KeyDigest([0; 32]) };
-            let invitation = Invitation::new(guest, Timestamp(1_000), uses, String::new());
-            self.trust(TrustChange::Invite { name: id.to_owned(), invitation });
-            for key in keys.iter().map(|number| KeyDigest([*number; 32])) {
-                let change = TrustChange::AddKey { user: "ci".to_owned(), key, invitation: id.to_owned() };
-                self.write(&describe_new_key("ci", id, &key), Change::Trust(change));
-            }
-        }
-
-        fn keys(&self) -> Vec<u8> {
-            self.0.migrated().trust.as_ref().unwrap().users["ci"].keys.iter().map(|key| key.0[0]).collect()
-        }
-
-        fn put(&mut self, team: Option<&str>, name: &str) {
-            let change =
-                Change::Trust(TrustChange::PutSecret { name: name.to_owned(), sealed: Blob(vec![1]) });
-            self.write("", change.in_team(team, self.0.index));
-        }
-
-        fn with_outside_writer(&self) -> Vec<String> {
-            let fleet = self.0.migrated();
-            let objects = fleet.teams.objects().map(|(object, _)| object);
-            objects
-                .filter(|it| fleet.teams.owner(it).unwrap().has_outside_writer)
-                .map(Object::to_string)
-                .collect()
-        }
-    }
-
-    fn revoke(id: &str) -> TrustChange {
-        TrustChange::RevokeToken { name: id.to_owned() }
-    }
-
-    #[test]
-    fn the_keys_of_old_pipelines_end_with_their_tokens_and_those_of_invitations_stay() {
-        let mut log = Log::new("0.5.0");
-        log.token("invitation", 1, &[1]);
-        log.token("used-up", 2, &[2, 3]);
-        log.token("revoked", 9, &[4]);
-        log.trust(TrustChange::Uninvite { name: "revoked".to_owned() });
-        log.token("one", 2, &[5]);
-        log.token("other", 9, &[6]);
-        assert_eq!(log.keys(), [1, 5, 6]);
-        let before = log.0.trust.clone();
-        assert!(!log.try_write("", Change::Trust(revoke("none"))));
-        assert!(log.0.is_readable_by("0.5.0") && log.0.trust == before);
-        log.trust(revoke("one"));
-        assert!(!log.0.is_readable_by("0.5.0"));
-        log.0.audit.clear();
-        assert_eq!(log.keys(), [1, 6]);
-        log.trust(revoke("other"));
-        assert_eq!(log.keys(), [1]);
-    }
-
-    #[test]
-    fn a_key_of_unknown_origin_ends_with_any_token_that_may_have_issued_it() {
-        let mut log = Log::new("0.5.0");
-        log.token("old", 9, &[1]);
-        log.0.audit.clear();
-        log.token("invitation", 1, &[2]);
-        log.token("new", 9, &[3]);
-        log.trust(revoke("new"));
-        assert_eq!(log.keys(), [1, 2]);
-        log.trust(revoke("old"));
-        assert_eq!(log.keys(), [2]);
-    }
-
-    #[test]
-    fn the_writers_of_secrets_are_the_same_whether_stored_or_migrated_and_outlast_the_audit_log() {
-        for version in ["0.5.0", "0.6.0"] {
-            let mut log = Log::new(version);
-            log.put(None, "recreated");
-            log.trust(TrustChange::RemoveSecret { name: "recreated".to_owned() });
-            log.put(None, "assigned");
-            let objects = [Object::Secret("assigned".to_owned())].into();
-            log.write("", Change::Team(TeamChange::Assign { name: "shop".to_owned(), objects }));
-            ["own", "recreated", "rotated"].iter().for_each(|name| log.put(Some("shop"), name));
-            log.put(None, "rotated");
-            let expected = ["secret assigned", "secret rotated"];
-            assert_eq!(log.with_outside_writer(), expected, "{version}");
-            assert_eq!(log.0.is_readable_by("0.5.0"), version == "0.5.0");
-
-            let mut forgetful = Log(Fleet { audit: Default::default(), ..log.0.clone() });
-            forgetful.0.enter_level(FormatLevel::V0_6);
-            assert_eq!(forgetful.with_outside_writer().len(), if version == "0.5.0" { 0 } else { 2 });
-            log.0.enter_level(FormatLevel::V0_6);
-            log.0.audit.clear();
-            assert_eq!(log.with_outside_writer(), expected, "{version}");
-        }
-    }
-}
+mod tests;

@@ -35,6 +35,8 @@ impl Fleet {
             // Every node responds to the challenges of open ACME orders.
             issuer: self.issuer.clone(),
             orders: self.orders.clone(),
+            domains: self.domains.clone(),
+            issuance: self.issuance.clone(),
             members: self.members.clone(),
             absences: self.absences.clone(),
             recovery: self.recovery.clone(),

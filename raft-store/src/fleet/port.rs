@@ -10,8 +10,8 @@ use std::{
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, HTTP3_TAKES_UDP, Listen, Protocol};
 use imbl::OrdMap;
 
-use super::{Desired, Fleet, GenerationId, Grant, NodeId, RolloutState};
-use crate::{FormatLevel, Rejection};
+use super::{Desired, Fleet, GenerationId, Grant, NodeId, RolloutState, Rule};
+use crate::Rejection;
 
 type PortKey = (NodeId, PortId);
 
@@ -117,7 +117,7 @@ impl PortOwners {
 /// changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
-    /// Whether apps that conflict may share a port, if they already do on another node. Version 0.4 rejects that.
+    /// Whether apps that conflict may share a port, if they already do on another node.
     follows_other_nodes: bool,
     /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
     /// matching settings.
@@ -204,17 +204,16 @@ impl PortClaims {
 impl Fleet {
     /// The ports that a config generation with this spec would get on a node now, one per listener in `spec.listen`.
     pub fn choose_ports(&self, node: NodeId, spec: &AppSpec) -> Result<Vec<u16>, Rejection> {
-        self.choose_ports_at(self.supported_level(), node, spec)
+        let follows_other_nodes = self.follows(Rule::PortsFollowOtherNodes);
+        self.choose_free_ports(PortClaims { follows_other_nodes, ..PortClaims::default() }, node, spec)
     }
 
-    pub(super) fn choose_ports_at(
+    pub(super) fn choose_free_ports(
         &self,
-        level: FormatLevel,
+        mut claims: PortClaims,
         node: NodeId,
         spec: &AppSpec,
     ) -> Result<Vec<u16>, Rejection> {
-        let mut claims =
-            PortClaims { follows_other_nodes: level >= FormatLevel::V0_5, ..PortClaims::default() };
         self.claim_fixed_ports(&mut claims, node, spec)?;
         self.claim_ports(&mut claims, node, spec)
     }
@@ -312,11 +311,10 @@ impl Fleet {
             return Ok(Vec::new());
         }
         let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
-        // Members before 0.3 also require equal TLS settings, and cannot change the settings of several apps at once.
-        let is_strict = self.supported_level() < FormatLevel::V0_3;
+        let is_strict = !self.follows(Rule::SharedPortChanges);
         let differ = |other: &Listen| {
             flotilla_spec::settings_mismatch(listen, other)
-                .or_else(|| crate::compat::spec_values::tls_mismatch(listen, other).filter(|_| is_strict))
+                .or_else(|| Self::tls_mismatch(listen, other).filter(|_| is_strict))
         };
         // The rollouts of one apply end independently, and can leave versions side by side that no apply would admit.
         // Any further node must be able to run them too.
@@ -632,8 +630,7 @@ impl Fleet {
     /// Returns a predicate for the ports of a pool that are allocated last: those that are reserved for restored apps,
     /// or granted to a team. A grant of the whole pool sets nothing aside.
     fn ports_set_aside(&self, (from, to): (u16, u16)) -> impl Fn(u16) -> bool {
-        // Below this level, a node may return to version 0.4, which must replay the log to the same ports.
-        let has_grants = self.cluster.schema_version >= u32::from(FormatLevel::V0_5);
+        let has_grants = self.follows(Rule::GrantedPortsLast);
         let grants = self.teams.iter().filter(|_| has_grants).flat_map(|(_, team)| &team.grants);
         let granted = Vec::from_iter(grants.filter_map(|grant| {
             let Grant::Ports { first, last } = *grant else { return None };

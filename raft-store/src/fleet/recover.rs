@@ -7,7 +7,7 @@ use super::{
     Availability, Cluster, ClusterId, Desired, ExpectedMember, Fleet, Invitation, Invitee, LogPosition,
     NodeId, Promotion, RecoveryPoint, RolloutState, Timestamp, drain::millis, host_of,
 };
-use crate::{FormatLevel, Identity};
+use crate::Identity;
 
 /// Maximum number of previous cluster ids that a cluster retains across disaster recoveries. Nodes that still use one
 /// of these ids are redirected to the recovered cluster.
@@ -46,10 +46,7 @@ impl Fleet {
             .copied()
             .filter(|node| *node != survivor.node && fleet.member(*node).is_ok())
             .collect();
-        // Members of older versions would drop this record from a snapshot, and they must be able to rejoin.
-        if self.supported_level() >= FormatLevel::V0_3 {
-            fleet.record_recovery(RecoveryPoint { index: self.index, time: at.wall_time }, &others);
-        }
+        fleet.record_recovery(RecoveryPoint { index: self.index, time: at.wall_time }, &others);
         for node in others {
             fleet.invite_to_rejoin(at, node);
             let result = fleet.set_availability(at, node, Availability::Left);
@@ -80,7 +77,6 @@ impl Fleet {
     }
 
     fn record_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
-        self.cluster.schema_version = self.cluster.schema_version.max(FormatLevel::V0_3.into());
         Arc::make_mut(&mut self.recovery).last = Some(point);
         for node in removed {
             let member = self.members[node].clone();
@@ -99,10 +95,10 @@ impl Fleet {
         }
         // Clients and balancers depend on the ports that were allocated for `port = 0`.
         for (name, app) in self.apps.clone().into_iter().filter(|(_, app)| !app.deleted) {
-            let mut ports = self.port_reservations.get(&name).cloned().unwrap_or_default();
-            ports.extend(self.allocated_ports(&name, app.serving.unwrap_or(app.wanted)));
-            if !ports.is_empty() {
-                self.port_reservations.insert(name, ports);
+            let mut reserved = self.port_reservations.get(&name).cloned().unwrap_or_default();
+            reserved.ports.extend(self.allocated_ports(&name, app.serving.unwrap_or(app.wanted)));
+            if !reserved.ports.is_empty() {
+                self.port_reservations.insert(name, reserved);
             }
         }
     }

@@ -4,10 +4,15 @@
 //! Nodes are identified by name, because they get new ids in a new cluster, and a restore may run while only the first
 //! node is a member.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
 
-use flotilla_spec::AppName;
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Protocol};
 use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
 
 use super::{
     APPS_MAX, ApplyResult, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, HistoryEntry,
@@ -16,16 +21,55 @@ use super::{
 use crate::{Rejection, Reply};
 
 /// The ports that the cluster allocated automatically to one app, by node name. Each list has one port per listener in
-/// the app spec's `listen`, and 0 where the spec sets a fixed port. In a reservation, a key without ports describes a
-/// host of the app, and has no effect on allocation.
+/// the app spec's `listen`, and 0 where the spec sets a fixed port.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
+
+/// What is kept for an app where it does not run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reservation {
+    pub ports: PortsByNode,
+    /// A wider claim of another app does not get these until the app serves again.
+    pub hosts: BTreeSet<ListenerHost>,
+}
+
+/// One host of one listener.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ListenerHost {
+    pub host: String,
+    pub address: SocketAddr,
+    pub is_shareable: bool,
+    pub regions: Vec<String>,
+    /// In a reservation, the team that owned the app in the backup.
+    pub team: Option<String>,
+}
+
+impl ListenerHost {
+    pub fn all_of(spec: &AppSpec) -> impl Iterator<Item = Self> {
+        spec.listen.iter().flat_map(move |listen| {
+            let hosts = flotilla_spec::claims(spec, listen).into_iter().filter(|host| host != ANY_HOST);
+            hosts.map(move |host| Self {
+                host,
+                address: SocketAddr::new(listen.address, listen.port),
+                is_shareable: listen.port != 0 && listen.protocol == Protocol::Http,
+                regions: spec.placement.regions.clone(),
+                team: None,
+            })
+        })
+    }
+
+    /// Returns the hosts that a restore has reserved for an app that it has not created yet.
+    pub fn awaiting_restore<'a>(fleet: &'a Fleet, app: &AppName) -> impl Iterator<Item = &'a Self> + use<'a> {
+        let reserved = fleet.port_reservations.get(app).filter(|_| !fleet.apps.contains_key(app));
+        reserved.into_iter().flat_map(|reserved| &reserved.hosts)
+    }
+}
 
 /// A Raft command that is used only when restoring a backup.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RestoreChange {
     /// Reserves the ports that apps in a backup had been allocated dynamically (`port = 0`), so that they get them back
     /// after the restore. Replaces those apps' earlier reservations.
-    ReservePorts { apps: BTreeMap<AppName, PortsByNode> },
+    ReservePorts { apps: BTreeMap<AppName, Reservation> },
     /// Stores the settings of an external load balancer, restored from a backup, that refer to a node that has not
     /// joined the cluster yet. The settings take effect when that node joins.
     DeferBalancer { name: String, deferred: DeferredBalancer },
@@ -33,35 +77,37 @@ pub enum RestoreChange {
     PrependVersion { entry: HistoryEntry },
 }
 
-/// The settings of an external load balancer that was restored from a backup. They refer to a node that has not joined
-/// the cluster yet.
+/// An external load balancer that was restored from a backup, and that the cluster does not update yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredBalancer {
-    /// Name of the node that an external load balancer in a restored backup depends on. The load balancer is added to
-    /// the restored cluster only once this node has joined.
-    pub node: String,
-    /// The settings of an external load balancer, restored from a backup. They refer to a cluster node by its old id,
-    /// which is replaced with the new id when that node joins the restored cluster.
+    pub deferral: Deferral,
+    /// A node that these settings name has its id in the cluster that was backed up.
     pub balancer: Balancer,
 }
 
-/// Marks [`DeferredBalancer::node`] of an inactive balancer. No node has such a name, so version 0.3 keeps the balancer
-/// inactive too.
-const INACTIVE: &str = "inactive:";
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deferral {
+    /// The balancer is added once the node that it is bound to has joined.
+    UntilJoined { node: String },
+    /// The balancer waits until a user puts it again. `node` is the node that it is bound to, if any.
+    Inactive { node: Option<String> },
+}
 
 impl DeferredBalancer {
-    /// A balancer that stays deferred until a user puts it again. `node` names the node that it is bound to, if any.
     pub fn inactive(balancer: Balancer, node: Option<&str>) -> Self {
-        Self { node: format!("{INACTIVE}{}", node.unwrap_or_default()), balancer }
+        Self { deferral: Deferral::Inactive { node: node.map(str::to_owned) }, balancer }
     }
 
     pub fn is_inactive(&self) -> bool {
-        self.node.starts_with(INACTIVE)
+        matches!(self.deferral, Deferral::Inactive { .. })
     }
 
     /// The name of the node that the balancer is bound to, if any.
     pub fn node_name(&self) -> Option<&str> {
-        Some(self.node.strip_prefix(INACTIVE).unwrap_or(&self.node)).filter(|name| !name.is_empty())
+        match &self.deferral {
+            Deferral::UntilJoined { node } => Some(node),
+            Deferral::Inactive { node } => node.as_deref(),
+        }
     }
 }
 
@@ -69,14 +115,13 @@ impl DeferredBalancer {
 /// all others. An app's reservation is removed with the app.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortReservations {
-    by_app: OrdMap<AppName, Arc<PortsByNode>>,
+    by_app: OrdMap<AppName, Arc<Reservation>>,
     /// An index of the port reservations as (port, node name, app), for lookups by port.
     by_port: OrdSet<(u16, String, String)>,
-    pub(crate) extended: super::extension::ExtendedState,
 }
 
 impl PortReservations {
-    pub fn get(&self, app: &AppName) -> Option<&PortsByNode> {
+    pub fn get(&self, app: &AppName) -> Option<&Reservation> {
         self.by_app.get(app).map(AsRef::as_ref)
     }
 
@@ -85,20 +130,19 @@ impl PortReservations {
         super::diff::changed_keys(&before.by_app, &self.by_app)
     }
 
-    #[doc(hidden)]
-    pub fn iter(&self) -> impl Iterator<Item = (&AppName, &PortsByNode)> {
-        self.by_app.iter().map(|(app, ports)| (app, ports.as_ref()))
+    pub fn iter(&self) -> impl Iterator<Item = (&AppName, &Reservation)> {
+        self.by_app.iter().map(|(app, reserved)| (app, reserved.as_ref()))
     }
 
-    pub(crate) fn insert(&mut self, app: AppName, ports: PortsByNode) {
+    pub(crate) fn insert(&mut self, app: AppName, reserved: Reservation) {
         self.remove(&app);
-        self.by_port.extend(index_entries(&app, &ports));
-        self.by_app.insert(app, Arc::new(ports));
+        self.by_port.extend(index_entries(&app, &reserved.ports));
+        self.by_app.insert(app, Arc::new(reserved));
     }
 
     pub(super) fn remove(&mut self, app: &AppName) {
-        let Some(ports) = self.by_app.remove(app) else { return };
-        for entry in index_entries(app, &ports) {
+        let Some(reserved) = self.by_app.remove(app) else { return };
+        for entry in index_entries(app, &reserved.ports) {
             self.by_port.remove(&entry);
         }
     }
@@ -107,7 +151,7 @@ impl PortReservations {
     /// port that it had there before. If the app did not run on `node` before, returns the port that it had on another
     /// node, unless that port is reserved for another app on `node`.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
-        let by_node = self.get(app)?;
+        let by_node = &self.get(app)?.ports;
         if let Some(ports) = by_node.get(node) {
             return ports.get(entry).copied();
         }
@@ -167,8 +211,8 @@ impl Fleet {
                 if self.port_reservations.by_app.len() + added > APPS_MAX {
                     return Err(Rejection::TooManyApps { max: APPS_MAX });
                 }
-                for (app, ports) in apps {
-                    self.port_reservations.insert(app.clone(), ports.clone());
+                for (app, reserved) in apps {
+                    self.port_reservations.insert(app.clone(), reserved.clone());
                 }
             }
             RestoreChange::DeferBalancer { name, deferred } => {
@@ -178,9 +222,11 @@ impl Fleet {
                     return Err(stale("too many balancers are waiting for their nodes"));
                 }
                 self.deferred_balancers.insert(name.clone(), deferred.clone());
-                let message = match deferred.is_inactive() {
-                    true => format!("balancer {name} restored as inactive"),
-                    false => format!("balancer {name} will be added when node {} joins", deferred.node),
+                let message = match &deferred.deferral {
+                    Deferral::Inactive { .. } => format!("balancer {name} restored as inactive"),
+                    Deferral::UntilJoined { node } => {
+                        format!("balancer {name} will be added when node {node} joins")
+                    }
                 };
                 self.record_event(at, None, None, message);
                 // The node may have joined since the restore was planned.
@@ -218,7 +264,8 @@ impl Fleet {
     /// not a cluster member at the time of the restore, and is added once that node has joined.
     pub(super) fn add_deferred_balancers(&mut self, at: LogPosition) {
         for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
-            let Some(node) = self.member_named(&deferred.node) else {
+            let awaited = deferred.node_name().filter(|_| !deferred.is_inactive());
+            let Some(node) = awaited.and_then(|node| self.member_named(node)) else {
                 self.deferred_balancers.insert(name, deferred);
                 continue;
             };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use super::{ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
-use crate::{AppChanged, FormatLevel, Outcome, Rejection, Reply};
+use super::{ApplyResult, Fleet, LogPosition, Rule, Timestamp, assignment::stale};
+use crate::{AppChanged, Outcome, Rejection, Reply};
 
 /// A replica count that overrides the one in an app's spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,10 +96,9 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let record = self.live_app(app)?;
-        // Version 0.4 looks only at the newest spec, even if its rollout has failed.
         let is_rolled_back = record.spec.placement.autoscale.is_none();
         if is_rolled_back
-            && (self.supported_level() < FormatLevel::V0_5
+            && (!self.follows(Rule::AutoscaleAfterFailure)
                 || self.current_spec(record).placement.autoscale.is_none())
         {
             return Err(stale("the app has no autoscaling"));
@@ -114,7 +113,7 @@ impl Fleet {
             return Err(stale("the app has that many replicas already"));
         }
         if is_rolled_back {
-            self.enter_level(FormatLevel::V0_5);
+            self.record_rule_use();
         }
         let since = before.filter(|_| !count_changed).map_or(at.time, |scale| scale.since);
         self.set_scale(app, Some(Scale { replicas, by: ScaledBy::Autoscaler, since, short }));

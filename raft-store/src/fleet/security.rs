@@ -205,7 +205,7 @@ pub enum TrustChange {
         name: String,
         invitation: Invitation,
     },
-    /// Removes an unused invitation, in a form that every format level has.
+    /// Removes an unused invitation.
     Uninvite {
         name: String,
     },

@@ -12,8 +12,8 @@ use std::{
 
 use flotilla_spec::{AppName, AppSpec, Target};
 
-use super::{App, ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
-use crate::{AppChanged, FormatLevel, Outcome, Reply};
+use super::{App, ApplyResult, Fleet, LogPosition, Rule, Timestamp, assignment::stale};
+use crate::{AppChanged, Outcome, Reply};
 
 /// Maximum number of targets with manual overrides per app.
 pub const TARGETS_SET_MAX: usize = 1_000;
@@ -171,7 +171,7 @@ impl Fleet {
         result.unwrap_or_else(|| Err(stale("the serving version has no such target")))
     }
 
-    /// Returns `None` if the app has no such target. For version 0.4, those of auth services do not count.
+    /// Returns `None` if the app has no such target.
     fn set_target_of(
         &mut self,
         at: LogPosition,
@@ -182,9 +182,8 @@ impl Fleet {
         if app.has_target(target, targets_of(&app.spec)) {
             return Some(self.store_targets(at, &app.spec, target, change));
         }
-        (self.supported_level() >= FormatLevel::V0_5 && app.may_set_target(target)).then(|| {
-            self.store_targets(at, &app.spec, target, change).inspect(|_| self.enter_level(FormatLevel::V0_5))
-        })
+        (self.follows(Rule::AuthTargetOverrides) && app.may_set_target(target))
+            .then(|| self.store_targets(at, &app.spec, target, change).inspect(|_| self.record_rule_use()))
     }
 
     /// Changes the manual drain or weight override of one upstream target, or of all targets in the app's spec that the

@@ -13,8 +13,8 @@ use flotilla_spec::{AppName, AppSpec, Resource};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, Fleet, Grant, LogPosition, Origin, TrustChange};
-use crate::{Change, FormatLevel, Rejection, Reply, command::properties::TeamEffect};
+use super::{ApplyResult, Fleet, Grant, LogPosition, Origin, Rule, TrustChange};
+use crate::{Change, Rejection, Reply, command::properties::TeamEffect};
 
 const TEAMS_MAX: usize = 1_024;
 /// Maximum number of grants (permissions to use a resource) per team. Each resource that an app spec uses is compared
@@ -80,7 +80,7 @@ pub struct Owner {
     /// Index of the Raft log entry that made the team the owner of this app, secret or certificate. Events and config
     /// generations with a lower index belong to an earlier, deleted object of the same name.
     pub since: u64,
-    /// Whether somebody outside the team has written this secret or certificate. Stored from format level 5 on.
+    /// Whether somebody outside the team has written this secret or certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_outside_writer: bool,
 }
@@ -253,7 +253,7 @@ impl Fleet {
         for object in objects {
             if let Object::App(app) = &object
                 && self.awaits_restore(app)
-                && self.domains().counts(app).all > 0
+                && self.domains.counts(app).all > 0
                 && !matches!(change, Change::RestoreApps { .. })
             {
                 return Err(team_rejection(format!(
@@ -288,16 +288,12 @@ impl Fleet {
     pub(super) fn record_writer(&mut self, change: &Change) {
         let change = if let Change::By { change, .. } = change { change } else { change };
         // A team's own change is wrapped in `InTeam`.
-        if self.stores_writers()
+        if self.follows(Rule::StoredWriters)
             && matches!(change, Change::Trust(_) | Change::Certificate(_))
             && let Some(TeamEffect::Put(objects)) = change.properties().in_team
         {
             objects.iter().for_each(|object| self.teams.record_outside_write(object));
         }
-    }
-
-    fn stores_writers(&self) -> bool {
-        self.cluster.schema_version >= FormatLevel::V0_6.into()
     }
 
     /// Rejects new specs that would make a team exceed a quota, regardless of who applies them.
@@ -342,7 +338,7 @@ impl Fleet {
             let app = self.live_app(name).ok();
             let wanted = changed.get(name).copied().or(app.map(|app| &*app.spec));
             let serving = app.and_then(|app| self.generation(name, app.serving?).ok());
-            let domains = if quota == Quota::Hosts { self.domains().counts(name).all as u64 } else { 0 };
+            let domains = if quota == Quota::Hosts { self.domains.counts(name).all as u64 } else { 0 };
             Some(
                 wanted.into_iter().chain(serving.map(|serving| &*serving.spec)).map(spec_usage).max()?
                     + domains,
@@ -417,7 +413,7 @@ impl Fleet {
             self.teams.owner(object).map(|owner| owner.since).or(oldest_generation).unwrap_or(at.index);
         let has_outside_writer = match self.teams.owner(object) {
             Some(owner) => owner.has_outside_writer,
-            None => self.stores_writers() && !matches!(object, Object::App(_)),
+            None => self.follows(Rule::StoredWriters) && !matches!(object, Object::App(_)),
         };
         self.teams.owners.insert(object.clone(), Owner { team: team.to_owned(), since, has_outside_writer });
         Ok(())

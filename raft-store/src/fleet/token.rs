@@ -11,11 +11,6 @@ impl Invitation {
     pub fn is_in_force(&self, now: Timestamp) -> bool {
         self.is_valid(now) || self.keys.is_some() && now < self.until
     }
-
-    /// Whether it has a field of format level 5.
-    pub(crate) fn has_dependents_or_parent(&self) -> bool {
-        self.keys.is_some() || self.parent.is_some()
-    }
 }
 
 impl Trust {

@@ -87,11 +87,7 @@ impl Deployment {
         pki::write_api_key();
         pki::write_client_secrets();
         let (targets, balancers) = tokio::join!(Targets::start(&site, &pki), Balancers::start(&site));
-        let release = match (&site.released, &site.previous) {
-            (Some(_), _) => "0.2",
-            (None, Some(_)) => "previous",
-            (None, None) => "a",
-        };
+        let release = if site.previous.is_some() { site::PREVIOUS } else { "a" };
         let mut nodes = Vec::new();
         for number in 1..=3 {
             let mut node = Machine::create(&site, number, release).await;
@@ -101,9 +97,6 @@ impl Deployment {
         }
         nodes.push(Machine::create(&site, 4, "a").await);
 
-        if site.released.is_some() {
-            super::steps::work_around_released();
-        }
         let log = site.log("setup");
         sh(&format!(
             "cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 240 ./setup.sh > {log:?} 2>&1 || {{ tail -n 60 {log:?}; exit 1; }}",
@@ -111,9 +104,7 @@ impl Deployment {
         ))
         .await;
 
-        if site.released.is_none() {
-            create_teams().await;
-        }
+        create_teams(release).await;
 
         let internal_ca = fs::read_to_string(format!("{WORK}/internal-ca.pem")).unwrap();
         let roots = flotilla_test_tls::roots(
@@ -142,10 +133,8 @@ impl Deployment {
             has_quorum: true,
         };
         let placement = oracle::converge(&nodes, &balancers, &expected).await;
-        if site.released.is_none() {
-            clients::sign_in(&credentials).await;
-            dashboard.sign_in(&nodes[0]).await;
-        }
+        clients::sign_in(&credentials).await;
+        dashboard.sign_in(&nodes[0]).await;
         let traffic = Traffic::start(&credentials);
         let logs = oracle::Logs::default();
         Self {
@@ -223,11 +212,13 @@ impl Deployment {
     }
 }
 
-/// Creates the test deployment's teams by running the second script in the README of `deploy/production`, which needs
-/// the current Flotilla version on all nodes.
-pub(super) async fn create_teams() {
-    sh(&format!("cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 120 ./teams.sh", site::binary("a")))
-        .await;
+/// Creates the test deployment's teams by running the second script in the README of `deploy/production`.
+async fn create_teams(release: &str) {
+    sh(&format!(
+        "cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 120 ./teams.sh",
+        site::binary(release)
+    ))
+    .await;
 }
 
 /// Runs a `flotilla` command as the operator. It must succeed.

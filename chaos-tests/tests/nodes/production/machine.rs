@@ -90,10 +90,6 @@ impl Machine {
     /// binary.
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
-        if matches!(release, "0.2" | "previous") {
-            let settings = "/^.(traffic|files).$/,/^$/d; /^rebalance/d";
-            sh(&format!("sed -Ei '{settings}' {}/etc/node.toml", self.root())).await;
-        }
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;
     }
 

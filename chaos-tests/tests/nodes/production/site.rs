@@ -65,9 +65,7 @@ const NETWORK: &str = "
     echo 61000 65000 > /proc/sys/net/ipv4/ip_local_port_range";
 
 pub(super) struct Site {
-    /// The path of the Flotilla 0.2 binary that the test fleet runs before it is upgraded.
-    pub(super) released: Option<PathBuf>,
-    /// The same for Flotilla 0.3 or 0.4, to which the fleet can also return.
+    /// The binary of the previous release, if the fleet starts on that.
     pub(super) previous: Option<PathBuf>,
     /// The directory with `initdb` and `postgres`.
     pub(super) postgres: PathBuf,
@@ -95,18 +93,16 @@ impl Site {
         }
         let logs = tempfile::Builder::new().prefix("flotilla-production-").tempdir().unwrap();
         eprintln!("logs are in {}", logs.path().display());
-        let previous = released("0.3").or_else(|| released("0.4"));
-        let site = Self { released: released("0.2"), previous, postgres, logs };
+        let site = Self { previous: env::var_os("FLOTILLA_RELEASED").map(PathBuf::from), postgres, logs };
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
-        if site.previous.is_some() || site.released.is_some() {
-            sh(&format!("sed -i '/needs 0.[56] on every node/d' {WORK}/apps/*.toml {WORK}/setup.sh")).await;
+        if site.previous.is_some() {
+            sh(&format!("sed -i '/{NEEDS_THIS_RELEASE}/d' {WORK}/apps/*.toml")).await;
         }
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
-        let old = [("0.2", &site.released), ("previous", &site.previous)];
-        let old = old.into_iter().filter_map(|(release, program)| Some((release, program.as_deref()?)));
+        let old = site.previous.as_deref().map(|program| (PREVIOUS, program));
         for (release, program) in current.into_iter().chain(old) {
             let path = binary(release);
             sh(&format!("install -D /dev/null {path}; mount --bind {program:?} {path}")).await;
@@ -159,25 +155,12 @@ pub(super) fn edit(file: &str, from: &str, to: &str) {
     fs::write(path, text.replace(from, to)).unwrap();
 }
 
-/// The marker comment in a spec file that precedes the settings which version 0.2 does not support.
-pub(super) const NEEDS_0_3: &str = "# Apply the rest only after all nodes run 0.3.";
+/// The name under which the previous release is installed.
+pub(super) const PREVIOUS: &str = "previous";
 
-/// Whether the test's copies of the spec files include the settings that need version 0.3, which follow the marker line
-/// [`NEEDS_0_3`].
-pub(super) fn has_0_3_settings() -> bool {
-    fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(NEEDS_0_3)
-}
+/// Marks the lines of the specs that the previous release does not support.
+const NEEDS_THIS_RELEASE: &str = "# new in 0.6";
 
-/// Marks the lines of the specs that versions up to 0.4 do not support.
-const NEEDS_0_5: &str = "needs 0.5 on every node";
-
-pub(super) fn has_0_5_settings() -> bool {
-    fs::read_to_string(Path::new(WORK).join("apps/syslog.toml")).unwrap().contains(NEEDS_0_5)
-}
-
-/// Returns `FLOTILLA_RELEASED` if it is of this release. Version 0.1 has no `node upgrade`, and is not used here.
-fn released(release: &str) -> Option<PathBuf> {
-    let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
-    let version = Command::new(&program).arg("--version").output().unwrap().stdout;
-    String::from_utf8_lossy(&version).contains(&format!(" {release}.")).then_some(program)
+pub(super) fn has_all_settings() -> bool {
+    fs::read_to_string(Path::new(WORK).join("apps/shop.toml")).unwrap().contains(NEEDS_THIS_RELEASE)
 }

@@ -8,13 +8,13 @@ mod disks;
 mod health_checks;
 mod keys;
 pub(super) mod overlaps;
+mod releases;
 mod restarts;
 mod restrictions;
 mod rollouts;
 
 use futures_util::future::LocalBoxFuture;
 
-pub(super) use self::restarts::work_around_released;
 use super::deployment::Deployment;
 
 pub(super) struct Step {
@@ -27,14 +27,8 @@ pub(super) struct Step {
 /// The first test step, which only checks the fleet's state: the deployment has already been set up.
 pub(super) static DEPLOY: Step = Step { name: "deploy", run: |_| Box::pin(async {}), expected_errors: &[] };
 
-pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
-    name: "upgrade-from-0.2",
-    run: |d| Box::pin(restarts::upgrade_from_release(d)),
-    expected_errors: &[],
-};
-
 pub(super) static DOWNGRADE: Step =
-    Step { name: "there-and-back", run: |d| Box::pin(restarts::there_and_back(d)), expected_errors: &[] };
+    Step { name: "there-and-back", run: |d| Box::pin(releases::there_and_back(d)), expected_errors: &[] };
 
 const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed"];
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];

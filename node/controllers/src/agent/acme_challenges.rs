@@ -60,8 +60,8 @@ impl ChallengeResponder {
         settings: &NodeSettings,
         secrets: &DecryptedSecrets,
     ) {
-        if !self.orders.ptr_eq(&fleet.orders) || self.of_domains != *fleet.domains().challenges() {
-            (self.orders, self.of_domains) = (fleet.orders.clone(), fleet.domains().challenges().clone());
+        if !self.orders.ptr_eq(&fleet.orders) || self.of_domains != *fleet.domains.challenges() {
+            (self.orders, self.of_domains) = (fleet.orders.clone(), fleet.domains.challenges().clone());
             if let Err(error) = self.install_responses(fleet, proxy) {
                 warn!(error = format!("{error:#}"), "failed to install the ACME challenge responses");
             }

@@ -10,13 +10,10 @@ use std::{
 
 use flotilla_proxy::NodeSettings;
 use flotilla_proxy::{Claim, Claimant};
-use flotilla_raft_store::{App, Fleet, NodeId, Team};
+use flotilla_raft_store::{App, Fleet, ListenerHost, NodeId, Team};
 use flotilla_spec::{ANY_HOST, AppSpec, split_claim};
 
-use crate::{
-    hosts::ListenerHost,
-    security::teams::{default_app_hosts, held_patterns},
-};
+use crate::security::teams::{default_app_hosts, held_patterns};
 
 pub(super) type Claims = BTreeMap<Claimant, BTreeSet<Claim>>;
 
@@ -55,7 +52,7 @@ pub(super) fn changed(
         if let Some(reserved) = fleet.port_reservations.get(&name)
             && fleet.apps.get(&name).is_none_or(|app| !app.deleted && app.serving.is_none())
         {
-            let hosts = || reserved.keys().filter_map(|key| ListenerHost::from_key(key));
+            let hosts = || reserved.hosts.iter().cloned();
             own.extend(hosts().map(|host| of_host(fleet, host, node, settings)));
             own.extend(
                 hosts().map(|host| reserve(Claim::domains_of(name.as_str()), fleet, host, node, settings)),

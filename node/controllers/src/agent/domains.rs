@@ -37,7 +37,7 @@ pub(super) struct Rerouted {
 
 impl Records {
     pub(super) fn new(fleet: &Fleet, secrets: &DecryptedSecrets) -> Self {
-        let (domains, teams) = (fleet.domains().clone(), fleet.teams.clone());
+        let (domains, teams) = (fleet.domains.clone(), fleet.teams.clone());
         Self { domains, teams, key: secrets.data_key(), parsed: Arc::default() }
     }
 
@@ -52,10 +52,10 @@ impl Records {
         let has_same_key = key.as_ref().map(Arc::as_ptr) == self.key.as_ref().map(Arc::as_ptr);
         if is_first
             || !has_same_key
-            || !fleet.domains().is_shared_with(&self.domains)
+            || !fleet.domains.is_shared_with(&self.domains)
             || fleet.teams != self.teams
         {
-            (self.domains, self.teams, self.key) = (fleet.domains().clone(), fleet.teams.clone(), key);
+            (self.domains, self.teams, self.key) = (fleet.domains.clone(), fleet.teams.clone(), key);
             proxy.domains().set_records(self.clone());
         }
     }

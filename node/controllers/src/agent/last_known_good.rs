@@ -126,7 +126,7 @@ fn has_changed(written: &LastKnownGood, current: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let normalized = Fleet { index, time, ..Fleet::clone(&current.fleet) };
     // After a start, equal domains may be a second copy, which a write releases.
-    !written.fleet.domains().is_shared_with(current.fleet.domains())
+    !written.fleet.domains.is_shared_with(&current.fleet.domains)
         || written.identity != current.identity
         || normalized != *written.fleet
 }

@@ -26,7 +26,7 @@ use crate::{balancer::leaving::has_only_moved, security::teams};
 pub fn view(LastKnownGood { identity, fleet }: &LastKnownGood) -> Fleet {
     let mut view = fleet.node_view(identity.node);
     // Their certificates are large, and the view is sent after every change.
-    *view.domains_mut() = Default::default();
+    view.domains = Default::default();
     // The apps of other nodes show whether an app has moved or was deleted.
     for (name, app) in &fleet.apps {
         if let Some(serving) = app.serving.filter(|_| !view.apps.contains_key(name)) {

@@ -233,7 +233,8 @@ pub(super) fn compute<'a>(
         // Until a member serves the app, it stays with the nodes that a recovery has removed, which may still run.
         if let Some(generation) = app.serving.filter(|_| listeners.is_empty() && !app.deleted) {
             for (node, _) in expected.iter().filter(|(_, apps)| apps.contains(name)) {
-                let reserved = fleet.port_reservations.get(name).and_then(|all| all.get(&node.member.name));
+                let reserved =
+                    fleet.port_reservations.get(name).and_then(|all| all.ports.get(&node.member.name));
                 for (entry, listen) in spec.listen.iter().enumerate() {
                     let ports = [Some(&listen.port), reserved.and_then(|ports| ports.get(entry))];
                     let Some(&port) = ports.into_iter().flatten().find(|port| **port != 0) else { continue };

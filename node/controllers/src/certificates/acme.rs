@@ -54,7 +54,7 @@ impl<'a> Subject<'a> {
     pub(super) fn order(self, fleet: &Fleet) -> Option<Order> {
         match self {
             Self::Host(host) => fleet.orders.get(host).map(|order| Order::clone(order)),
-            Self::Domain(host) => fleet.domains().get(host)?.order.as_deref().cloned(),
+            Self::Domain(host) => fleet.domains.get(host)?.order.as_deref().cloned(),
         }
     }
 
@@ -65,7 +65,7 @@ impl<'a> Subject<'a> {
                 Some(&fleet.certificates.get(&super::desired::ordered_name(fleet, host)?)?.chain)
             }
             Self::Domain(host) => {
-                let certificate = fleet.domains().get(host)?.certificate.as_ref()?;
+                let certificate = fleet.domains.get(host)?.certificate.as_ref()?;
                 (!certificate.issuer.directory.is_empty()).then_some(&certificate.leaf)
             }
         }
@@ -75,7 +75,7 @@ impl<'a> Subject<'a> {
     pub(super) fn directory(self, fleet: &Fleet) -> Option<&str> {
         match self {
             Self::Host(_) => directory_of(fleet, self.certificate(fleet)?),
-            Self::Domain(host) => Some(&fleet.domains().get(host)?.certificate.as_ref()?.issuer.directory),
+            Self::Domain(host) => Some(&fleet.domains.get(host)?.certificate.as_ref()?.issuer.directory),
         }
     }
 }

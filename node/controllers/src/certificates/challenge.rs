@@ -87,7 +87,7 @@ pub(crate) fn waiting_listeners_of<'a>(
 pub(crate) fn pending(fleet: &Fleet) -> impl Iterator<Item = (&str, &Challenge)> {
     let of_hosts =
         fleet.orders.iter().filter_map(|(host, order)| Some((&**host, order.open.as_ref()?.proof.as_ref()?)));
-    of_hosts.chain(fleet.domains().challenges().iter().map(|(host, challenge)| (&**host, challenge)))
+    of_hosts.chain(fleet.domains.challenges().iter().map(|(host, challenge)| (&**host, challenge)))
 }
 
 /// Returns the extra listeners that `node` must open for ACME challenges of the type `kind`. None is needed if an app

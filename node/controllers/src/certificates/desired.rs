@@ -363,6 +363,7 @@ pub(super) mod tests {
     pub(in crate::certificates) fn add_app(fleet: &mut Fleet, text: &str) {
         let spec = Arc::new(parse(text, Format::Toml).unwrap().remove(0));
         let app = App {
+            sync: None,
             targets: Default::default(),
             version: 1,
             wanted: GenerationId(1),

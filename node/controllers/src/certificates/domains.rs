@@ -175,7 +175,7 @@ pub fn first_host_of_others<'a>(fleet: &Fleet, app: &AppName, hosts: &'a [String
 
 /// Warns if a change of an app replaces the certificates of its domains.
 pub fn change_warning(before: &Fleet, after: &Fleet, app: &AppName) -> Option<String> {
-    let (count, old) = (after.domains().counts(app).all, Policy::of(before, app)?.origin);
+    let (count, old) = (after.domains.counts(app).all, Policy::of(before, app)?.origin);
     let new = after.live_app(app).ok()?.spec.listen.iter().find_map(origin_of);
     (count > 0 && old.is_some() && old != new).then(|| {
         format!("the domains of {app} ({count}) lose their certificates after this rollout, because its `tls` has another source")

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use flotilla_raft_store::{Certificate, CertificateChange, Fleet, FormatLevel, Origin, Root, Timestamp};
+use flotilla_raft_store::{Certificate, CertificateChange, Fleet, Origin, Root, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -34,15 +34,8 @@ pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Resu
     ensure_root(replica).await?;
     for batch in jobs.chunks(BATCH_SIZE) {
         let (credentials, fleet, batch) = (replica.credentials.clone(), replica.fleet(), batch.to_vec());
-        let supports_batches = fleet.supported_level() >= FormatLevel::V0_3;
         let certificates = tokio::task::spawn_blocking(move || issue(&credentials, &fleet, batch)).await??;
-        if supports_batches {
-            propose(replica, CertificateChange::PutAll { certificates }).await?;
-            continue;
-        }
-        for (name, certificate) in certificates {
-            propose(replica, CertificateChange::Put { name, certificate }).await?;
-        }
+        propose(replica, CertificateChange::PutAll { certificates }).await?;
     }
     info!(count = jobs.len(), first = jobs.first().map(|first| &first.host), "internal certificates signed");
     Ok(())

@@ -10,8 +10,8 @@ use std::{
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
-    Budgets, Certificate, CertificateChange, Change, Extension, Fleet, FormatLevel, Issuer, Object,
-    OrderChange, Origin, TeamChange, Timestamp,
+    Budgets, Certificate, CertificateChange, Change, Fleet, IssuanceChange, Issuer, Object, OrderChange,
+    Origin, TeamChange, Timestamp,
 };
 use imbl::{OrdMap, ordmap::DiffItem};
 use tokio::{
@@ -184,7 +184,7 @@ impl Manager {
     fn new(term: u64, client: AcmeClient) -> Self {
         Self {
             term,
-            ledger: Ledger::new(client.replica.fleet().issuance().budgets.clone()),
+            ledger: Ledger::new(client.replica.fleet().issuance.budgets.clone()),
             schedule: Schedule::default(),
             schedule_time: Duration::ZERO,
             client: Arc::new(client),
@@ -247,7 +247,7 @@ impl Manager {
         let (started, now) =
             (Instant::now(), ClockReadings { fleet: self.client.replica.now(), wall: clock::now() });
         self.ledger.update(fleet.issuer.as_ref().map(|issuer| &issuer.settings), now.fleet);
-        match self.schedule.is_new() && !fleet.domains().is_empty() {
+        match self.schedule.is_new() && !fleet.domains.is_empty() {
             true => blocking::in_place(|| self.schedule.update(fleet, now)),
             false => self.schedule.update(fleet, now),
         }
@@ -281,9 +281,7 @@ impl Manager {
             self.start(Task::Sign(jobs));
         }
         let queued = self.start_orders(fleet, orders, now.fleet) as u64;
-        // Storing them must not end the option of going back to version 0.4.
-        let is_replicated = fleet.cluster.schema_version >= FormatLevel::V0_5.into();
-        if is_replicated && self.ledger.budgets != fleet.issuance().budgets {
+        if self.ledger.budgets != fleet.issuance.budgets {
             self.start(Task::StoreBudgets(self.ledger.budgets.clone()));
         }
         self.maintain_account(fleet);
@@ -462,7 +460,7 @@ impl Task {
                 return Some(TaskOutcome::Domains(job, attempt));
             }
             Self::StoreBudgets(budgets) => {
-                acme::propose_change(replica, Extension::Budgets(budgets).into()).await
+                acme::propose_change(replica, Change::Issuance(IssuanceChange::Budgets(budgets))).await
             }
             Self::RequestRenewalInfo(name) => {
                 return Some(TaskOutcome::RenewalInfo(Box::pin(client.renewal_info(&name)).await));

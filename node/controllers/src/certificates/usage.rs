@@ -81,7 +81,7 @@ impl<'a> Catalog<'a> {
             }
         }
         for (name, _) in self.fleet.certificates.iter().filter(|(_, it)| it.origin == Origin::Imported) {
-            self.fleet.domains().get(name).map(|domain| add(name, domain.app.as_str()));
+            self.fleet.domains.get(name).map(|domain| add(name, domain.app.as_str()));
         }
         for spec in self.specs() {
             for reference in flotilla_spec::resources(spec) {

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{App, Fleet, FormatLevel, NodeId, RolloutState, ScaledBy, Timestamp, Transition};
+use flotilla_raft_store::{App, Fleet, NodeId, RolloutState, ScaledBy, Timestamp, Transition};
 use flotilla_spec::{AppName, AppSpec, Autoscale, Replicas};
 
 use super::placement;
@@ -160,12 +160,7 @@ impl DemandHistory {
 
 /// Returns the apps that use autoscaling, each with its autoscaling settings.
 fn autoscaled_apps(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
-    // Version 0.4 rejects the command if the newest spec has no `autoscale`, even if its rollout has failed.
-    let is_current = fleet.supported_level() >= FormatLevel::V0_5;
-    let apps = fleet
-        .apps
-        .iter()
-        .filter(move |(_, app)| !app.deleted && (is_current || app.spec.placement.autoscale.is_some()));
+    let apps = fleet.apps.iter().filter(|(_, app)| !app.deleted);
     apps.filter_map(|(name, app)| Some((name, &**app, fleet.current_spec(app).placement.autoscale.as_ref()?)))
 }
 

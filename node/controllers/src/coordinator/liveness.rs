@@ -19,7 +19,7 @@ pub(crate) fn transitions(fleet: &Fleet, observed: &ObservedState, since: u64) -
     let present = fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
     let changes = present.filter_map(|(&node, member)| {
         let (presence, reason) = detect_change(fleet, observed, since, (node, member))?;
-        Some(Transition::TellPresence { node, presence, why: reason })
+        Some(Transition::RecordPresence { node, presence, why: reason })
     });
     changes.collect()
 }
@@ -114,7 +114,7 @@ mod tests {
     #[track_caller]
     fn check(log: &mut TestLog, last_report: Option<TestReport>, expected: Option<(Presence, &str)>) {
         let actual = transitions(&log.fleet, &observed(last_report), SINCE);
-        let transition = expected.map(|(presence, reason)| Transition::TellPresence {
+        let transition = expected.map(|(presence, reason)| Transition::RecordPresence {
             node: N2,
             presence,
             why: reason.to_owned(),

@@ -1,24 +1,11 @@
 //! Decides how fast a rollout proceeds: how many nodes it updates at once, and whether it skips canary steps,
 //! observation periods (bake times) and manual promotion. Performs no I/O.
 
-use flotilla_raft_store::{
-    AppChanged, Cause, Change, Fleet, FormatLevel, GenerationId, Promotion, RolloutAction,
-};
-use flotilla_spec::{AppName, MaxParallel, Rollout};
+use flotilla_raft_store::{AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction};
+use flotilla_spec::{AppName, MaxParallel};
 
 /// Percentage of a rollout's nodes that are updated in each batch after the first, for `max_parallel = "auto"`.
 const AUTO_PERCENT: u8 = 25;
-
-/// Returns how many nodes a rollout updates at once (its effective `max_parallel`).
-///
-/// `auto` resolves to one node at a time while any cluster member is older than version 0.3. Those versions default to
-/// `max_parallel = 1`, and the rollout speed must not depend on which member is the leader.
-pub fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
-    match policy.parallelism() {
-        MaxParallel::Auto if fleet.supported_level() < FormatLevel::V0_3 => MaxParallel::Nodes(1),
-        value @ (MaxParallel::Auto | MaxParallel::Nodes(_) | MaxParallel::Percent(_)) => value,
-    }
-}
 
 /// Returns how many nodes may shift traffic to a new config generation at the same time; at least one. `nodes` is the
 /// number of nodes in the rollout, and `done` is the number that have finished.

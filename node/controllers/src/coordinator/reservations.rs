@@ -3,28 +3,25 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_raft_store::{Availability, Change, Desired, Fleet, FormatLevel, PortsByNode, RestoreChange};
+use flotilla_raft_store::{Availability, Change, Desired, Fleet, Reservation, RestoreChange};
 use flotilla_spec::AppName;
 
 /// Bounds the size of a log entry.
 const APPS_PER_CHANGE: usize = 64;
 
 pub(super) fn changes<'a>(fleet: &Fleet, names: impl IntoIterator<Item = &'a AppName>) -> Vec<Change> {
-    if fleet.supported_level() < FormatLevel::V0_3 {
-        return Vec::new();
-    }
     let apps =
         Vec::from_iter(names.into_iter().filter_map(|name| Some((name.clone(), updated(fleet, name)?))));
     let batches = apps.chunks(APPS_PER_CHANGE).map(|apps| BTreeMap::from_iter(apps.to_vec()));
     batches.map(|apps| Change::Restore(RestoreChange::ReservePorts { apps })).collect()
 }
 
-fn updated(fleet: &Fleet, name: &AppName) -> Option<PortsByNode> {
+fn updated(fleet: &Fleet, name: &AppName) -> Option<Reservation> {
     fleet
         .apps
         .get(name)
         .filter(|app| !app.deleted && app.spec.listen.iter().any(|listen| listen.port == 0))?;
-    let reserved = fleet.port_reservations.get(name);
+    let reserved = fleet.port_reservations.get(name).map(|reserved| &reserved.ports);
     let leaving = fleet.current_members().filter_map(|(node, member)| {
         let (_, newest) = fleet.assignments_of(node, name).next_back()?;
         let leaves = fleet.assignments_of(node, name).all(|(_, it)| it.desired > Desired::Serve);
@@ -40,7 +37,8 @@ fn updated(fleet: &Fleet, name: &AppName) -> Option<PortsByNode> {
         }
     }
     ports.extend(leaving);
-    Some(ports)
+    // The app serves, so it needs no hosts reserved.
+    Some(Reservation { ports, ..Reservation::default() })
 }
 
 #[cfg(test)]

@@ -209,7 +209,7 @@ fn a_new_leader_knows_only_the_recorded_absences_and_no_leader_knows_nothing() {
     let mut scenario = Scenario::new().kill(NODES[2]);
     scenario.observed.leader_for = Duration::ZERO;
     scenario.check("unknown | healthy healthy unknown | healthy healthy", &[]);
-    scenario.coordinate(Transition::TellPresence {
+    scenario.coordinate(Transition::RecordPresence {
         node: NODES[2],
         presence: Presence::Down,
         why: String::new(),

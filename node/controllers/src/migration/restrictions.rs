@@ -179,11 +179,10 @@ mod tests {
 
     #[test]
     fn peers_get_the_old_forms_until_the_cluster_is_finalized() {
-        let ([current, _], mut fleet) = (current_and_old(), TestLog::new().fleet);
+        let ([current, _], mut fleet) = (current_and_old(), Fleet::default());
         assert_eq!(for_peers(current.clone(), None), with_old_forms(current.clone()));
-        fleet.cluster.schema_version = 1;
         assert_eq!(for_peers(current.clone(), Some(&fleet)), with_old_forms(current.clone()));
-        fleet.cluster.schema_version = 5;
+        fleet = TestLog::new().fleet;
         assert_eq!(for_peers(current.clone(), Some(&fleet)), current);
     }
 

@@ -73,7 +73,7 @@ pub fn issue_token(
 
 /// Returns the change that revokes a token. Only one whose certificates end with it needs format level 5.
 pub fn revoke_token(fleet: &Fleet, name: String) -> Result<Change, Status> {
-    let fleet = fleet.migrated();
+    let fleet = fleet.with_origins();
     match fleet.trust.as_ref().and_then(|trust| trust.invitations.get(&name)) {
         Some(Invitation { keys: Some(_), .. }) => Ok(Change::Trust(TrustChange::RevokeToken { name })),
         Some(Invitation { uses: 0, guest: Invitee::User { name: user, .. }, .. }) => {
@@ -134,7 +134,7 @@ pub fn put_user(user: v1::User) -> Result<(String, Change), Status> {
 
 pub fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
     let (fleet, now) = (replica.fleet(), replica.clocks());
-    let mut trust = require_mtls(fleet.migrated().trust.as_deref())?.clone();
+    let mut trust = require_mtls(fleet.with_origins().trust.as_deref())?.clone();
     trust.end_tokens(|_, token| !tokens::is_unexpired(token, now));
     let to_pb = |(name, user): (&String, &flotilla_raft_store::User)| v1::User {
         name: name.clone(),
@@ -163,7 +163,7 @@ pub fn describe_caller(replica: &Replica, caller: &Caller) -> v1::WhoAmIReply {
 
 pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
     let (fleet, now) = (replica.fleet(), replica.clocks());
-    let fleet = fleet.migrated();
+    let fleet = fleet.with_origins();
     let trust = require_mtls(fleet.trust.as_deref())?;
     let is_listed = |token: &Invitation| token.is_in_force(now.fleet) && tokens::is_unexpired(token, now);
     let listed = trust.invitations.iter().filter(|(_, token)| is_listed(token));

@@ -11,9 +11,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use flotilla_raft_store::{
-    ApplyResult, Change, Command, Fleet, Identity, LastKnownGood, LogEnd, Member, NodeId, NullLogStore,
-    NullStateMachine, OpenedStore, ProposeOptions, Proposer, ProposerTask, RequestId, StoreStatus, Timestamp,
-    WallClockOffset, types::TypeConfig,
+    Admission, ApplyResult, Change, Command, Fleet, Identity, LastKnownGood, LogEnd, Member, NodeId,
+    NullLogStore, NullStateMachine, OpenedStore, ProposeOptions, Proposer, ProposerTask, RequestId,
+    StoreStatus, Timestamp, WallClockOffset, types::TypeConfig,
 };
 use openraft::{BasicNode, Raft, RaftMetrics, ServerState};
 use tokio::{sync::watch, time::Instant};
@@ -338,11 +338,21 @@ impl Replica {
         }
         let _guard = self.leadership.defer_transfer().await;
         let (fleet, time) = (self.fleet(), self.now());
-        fleet.check_supported(&change)?;
-        self.consistency.check_writable(&change)?;
-        let superseded = metrics::RolloutOutcome::superseded(&fleet, &change, time);
+        let command = Command { request, time, change };
+        self.consistency.check_writable(&command.change)?;
+        match fleet.admit(&command)? {
+            Admission::Propose => {}
+            Admission::ProposeAfter(first) => {
+                let result = self.proposer.propose(Command { request: None, time, change: *first }).await?;
+                if result.is_err() {
+                    return Ok(result);
+                }
+            }
+            Admission::Reply(result) => return Ok(result),
+        }
+        let superseded = metrics::RolloutOutcome::superseded(&fleet, &command.change, time);
         let started = Instant::now();
-        let outcome = self.proposer.propose(Command { request, time, change }).await;
+        let outcome = self.proposer.propose(command).await;
         let result = match &outcome {
             Ok(Ok(_)) => "applied",
             Ok(Err(_)) => "refused",

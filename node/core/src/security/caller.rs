@@ -198,7 +198,7 @@ pub(super) fn authenticate_key(fleet: Option<&Fleet>, key: &KeyDigest, now: Cloc
             && trust.tokens_of(key).all(|(_, token)| tokens::is_unexpired(token, now))
     };
     match trust.user_of(key) {
-        Some((name, user)) if fleet.migrated().trust.as_deref().is_some_and(is_in_force) => {
+        Some((name, user)) if fleet.with_origins().trust.as_deref().is_some_and(is_in_force) => {
             Caller::User { name: name.to_owned(), role: user.role, team: user.team.clone() }
         }
         Some(_) | None => Caller::Nobody(AuthError::KnownKey),

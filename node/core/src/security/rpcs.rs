@@ -117,6 +117,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         RpcMethod::FleetSetNode => fleet_wide(Operator).http(Post, "/v1/nodes/{node}"),
         RpcMethod::FleetClusterStatus => per_team(Viewer).http(Get, "/v1/cluster"),
         RpcMethod::UpgradesGetFormat => per_team(Viewer).http(Get, "/v1/format"),
+        RpcMethod::UpgradesFinalize => fleet_wide(Operator).http(Post, "/v1/format/finalize"),
         RpcMethod::ClusterClearAlarms => fleet_wide(Operator).http(Post, "/v1/alarms/clear"),
         RpcMethod::ClusterListLostChanges => fleet_wide(Operator),
         RpcMethod::ClusterShowRecoveryKey => fleet_wide(Viewer),

@@ -88,7 +88,7 @@ pub(crate) fn inherit(
     creator: Option<&Principal>,
     invitation: Invitation,
 ) -> Result<Invitation, Status> {
-    let fleet = fleet.migrated();
+    let fleet = fleet.with_origins();
     let (Some(trust), Some(Principal { caller: Caller::User { .. }, key, token, .. })) =
         (&fleet.trust, creator)
     else {

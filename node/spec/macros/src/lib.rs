@@ -157,10 +157,8 @@ fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> Token
                 }
             }
         };
-        let kept = setting
-            .options
-            .iter()
-            .filter(|(option, _)| ["on", "instead", "since"].iter().any(|kept| option == kept));
+        let kept =
+            setting.options.iter().filter(|(option, _)| ["on", "instead"].iter().any(|kept| option == kept));
         let kept = kept.map(|(option, value)| quote!(#option = #value));
         let table = setting.table.iter().map(|_| quote!(table));
         quote! {

@@ -99,7 +99,6 @@ pub struct Jwt {
     #[setting(required, example = r#"["web"]"#)]
     pub audience: Vec<String>,
     /// `true`: in place of audience, accept tokens that were issued for any application.
-    #[setting(since = 5)]
     pub any_audience: bool,
     /// Accepted signature algorithms.
     #[setting(default = vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa])]
@@ -194,10 +193,10 @@ pub struct ForwardAuth {
     #[setting(table, same_as = "upstream.tls")]
     pub tls: Option<UpstreamTls>,
     /// `Host` header for the service; target = its address.
-    #[setting(since = 4, or = r#""target", "auth.internal""#)]
+    #[setting(or = r#""target", "auth.internal""#)]
     pub host: UpstreamHost,
     /// For the request to the service.
-    #[setting(table, since = 4, same_as = "route.request_headers")]
+    #[setting(table, same_as = "route.request_headers")]
     pub request_headers: HeaderEdits,
 }
 

@@ -138,12 +138,6 @@ impl Acme {
         self.dns_servers.iter().filter_map(parse).collect()
     }
 
-    #[doc(hidden)]
-    pub fn has_fields_since_0_5(&self) -> bool {
-        let Self { max_orders, order_period, dns_servers, fallback, .. } = Self::default();
-        *self != Self { max_orders, order_period, dns_servers, fallback, ..self.clone() }
-    }
-
     /// Returns the first error in the ACME settings, as (field, message, hint).
     pub fn find_error(&self) -> Option<(&'static str, &'static str, &'static str)> {
         let is_url = self.directory.starts_with("https://") && self.directory.len() > "https://".len();

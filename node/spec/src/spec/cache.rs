@@ -28,10 +28,10 @@ pub(crate) struct CacheTable {
     #[setting(default = secs(5))]
     lock_timeout: Duration,
     /// What tells stored responses apart, besides the URL and Vary.
-    #[setting(table, since = 4)]
+    #[setting(table)]
     key: CacheKey,
     /// Lifetimes by status, for responses that state none; the first match applies before default_ttl.
-    #[setting(table, since = 4)]
+    #[setting(table)]
     lifetime: Vec<StatusLifetime>,
 }
 

@@ -60,28 +60,28 @@ pub struct Check {
     #[setting(example = r#"{ x-probe = "1" }"#)]
     pub headers: BTreeMap<String, String>,
     /// Request method, for http.
-    #[setting(default = "GET".into(), since = 4)]
+    #[setting(default = "GET".into())]
     pub method: String,
     /// User name, for mysql (required), postgres (default: postgres) and redis.
-    #[setting(since = 4, example = r#""flotilla""#)]
+    #[setting(example = r#""flotilla""#)]
     pub user: Option<String>,
     /// Password, for redis; may be "secret:NAME".
-    #[setting(since = 4, example = r#""secret:redis""#)]
+    #[setting(example = r#""secret:redis""#)]
     pub password: Option<String>,
     /// Database name, for postgres; default: postgres.
-    #[setting(since = 4, example = r#""shop""#)]
+    #[setting(example = r#""shop""#)]
     pub database: Option<String>,
     /// The replication role that passes, for redis; default: any.
-    #[setting(since = 4, example = r#""primary""#, or = r#""replica""#)]
+    #[setting(example = r#""primary""#, or = r#""replica""#)]
     pub role: Option<ReplicationRole>,
     /// PROXY protocol header of the check; default: upstream.send_proxy.
-    #[setting(since = 4, example = r#""off""#, or = r#""v1", "v2""#)]
+    #[setting(example = r#""off""#, or = r#""v1", "v2""#)]
     pub send_proxy: Option<SendProxy>,
     /// TLS of the check; false = off; default: the traffic's.
-    #[setting(table, since = 4, same_as = "upstream.tls")]
+    #[setting(table, same_as = "upstream.tls")]
     pub tls: Override<UpstreamTls>,
     /// What a tcp check sends and expects, in order.
-    #[setting(table, since = 4)]
+    #[setting(table)]
     pub steps: Vec<CheckStep>,
 }
 

@@ -58,10 +58,9 @@ pub struct Listen {
     #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
     /// The only header in which trusted_proxies report the client's address, or proxy_protocol.
-    #[setting(since = 4, example = r#""cf-connecting-ip""#)]
+    #[setting(example = r#""cf-connecting-ip""#)]
     pub client_ip_header: Option<String>,
     /// `true`: clients need no certificate here, although another port requires one; declining the app's client_ca implies it.
-    #[setting(since = 5)]
     pub public: bool,
 }
 
@@ -119,10 +118,10 @@ pub struct Tls {
     /// `true`: issue certificates from the fleet's internal CA, which `flotilla cert ca` prints.
     pub internal: bool,
     /// Cipher suites, by IANA or OpenSSL names; a TLS version of which none is listed keeps all of its own.
-    #[setting(since = 4, example = r#"["ECDHE-ECDSA-AES256-GCM-SHA384"]"#)]
+    #[setting(example = r#"["ECDHE-ECDSA-AES256-GCM-SHA384"]"#)]
     pub ciphers: Vec<String>,
     /// Key exchange groups; default: X25519MLKEM768, x25519, secp256r1 and secp384r1.
-    #[setting(since = 4, example = r#"["secp384r1"]"#)]
+    #[setting(example = r#"["secp384r1"]"#)]
     pub groups: Vec<String>,
 }
 

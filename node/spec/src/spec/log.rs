@@ -29,7 +29,7 @@ pub struct Log {
     #[setting(default = true, on = Http)]
     pub query: bool,
     /// The line, with placeholders; instead of format, fields and headers.
-    #[setting(on = All, since = 4, example = r#""{client_ip} {user} {method} {uri} {status} {duration_s}""#)]
+    #[setting(on = All, example = r#""{client_ip} {user} {method} {uri} {status} {duration_s}""#)]
     pub template: Option<String>,
 }
 

@@ -45,7 +45,6 @@ pub struct Oidc {
     #[setting(required, example = r#"{ groups = ["staff"] }"#)]
     pub require: BTreeMap<String, Vec<String>>,
     /// `true`: in place of require, admit every user of the provider.
-    #[setting(since = 5)]
     pub any_user: bool,
     /// Request headers for the target; also {access_token} and {id_token}.
     #[setting(example = r#"{ x-user = "{claim.email}" }"#)]

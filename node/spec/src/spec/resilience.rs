@@ -20,7 +20,7 @@ pub struct Outlier {
     #[setting(default = 50, range = 0..=100)]
     pub max_ejected: u32,
     /// Status codes that count as failures too; a gRPC error counts as its HTTP status.
-    #[setting(since = 5, example = r#"["502-504"]"#)]
+    #[setting(example = r#"["502-504"]"#)]
     pub status: Vec<(u16, u16)>,
 }
 

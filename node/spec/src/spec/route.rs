@@ -79,7 +79,7 @@ pub struct Route {
     #[setting(rest)]
     pub cache_rules: CacheRules,
     /// `true`: responses are the same for every user, so the cache may share them.
-    #[setting(inherit = Replaces, since = 4)]
+    #[setting(inherit = Replaces)]
     pub share_cache: bool,
     /// Merges with the app's table; false = off.
     #[setting(table, inherit = Merges, same_as = "compression")]
@@ -91,19 +91,19 @@ pub struct Route {
     #[setting(inherit = Replaces, example = r#"["guard"]"#)]
     pub filter: Option<Vec<String>>,
     /// `false`: the request body is discarded, and targets get an empty one.
-    #[setting(default = true, inherit = Replaces, since = 4)]
+    #[setting(default = true, inherit = Replaces)]
     pub forward_body: bool,
     /// Applied after the app's.
-    #[setting(table, inherit = Adds, since = 4, same_as = "response_rule")]
+    #[setting(table, inherit = Adds, same_as = "response_rule")]
     pub response_rule: Vec<ResponseRule>,
     /// Replaces the app's pages; an empty list = none.
-    #[setting(table, inherit = Replaces, since = 4, same_as = "error_page")]
+    #[setting(table, inherit = Replaces, same_as = "error_page")]
     pub error_page: Option<Vec<ErrorPage>>,
     /// Serve files from a directory or a bundle.
-    #[setting(table, since = 4)]
+    #[setting(table)]
     pub files: Option<Files>,
     /// Later routes whose guards do not apply to the requests of this one.
-    #[setting(since = 5, example = r#"["admin"]"#)]
+    #[setting(example = r#"["admin"]"#)]
     pub exempt_from: Vec<String>,
 }
 
@@ -172,7 +172,7 @@ pub struct Match {
     #[setting(example = r#"'source.ip.startsWith("10.")'"#)]
     pub expr: Option<String>,
     /// The client's scheme, or the one that a trusted proxy reports.
-    #[setting(since = 4, example = r#""https""#, or = r#""http""#)]
+    #[setting(example = r#""https""#, or = r#""http""#)]
     pub scheme: Option<Scheme>,
 }
 
@@ -222,7 +222,6 @@ pub struct Respond {
     /// Response body; text/plain unless headers has a content-type.
     pub body: String,
     /// `true`: close the connection without a response; the status is only logged.
-    #[setting(since = 4)]
     pub close: bool,
 }
 
@@ -275,7 +274,7 @@ pub struct Rewrite {
     /// `true`: map the prefixes and upstream.host back in Location and Set-Cookie.
     pub reverse: bool,
     /// Changes to the query parameters.
-    #[setting(table, since = 4)]
+    #[setting(table)]
     pub query: QueryEdits,
 }
 

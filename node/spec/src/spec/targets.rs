@@ -163,10 +163,10 @@ pub struct Balance {
     #[setting(instead = "write `balance = \"maglev\"` to keep a client address on one target")]
     pub sticky_cookie: Option<StickyCookie>,
     /// `true`: each UDP datagram is balanced separately, for one-way traffic.
-    #[setting(on = Udp, since = 4)]
+    #[setting(on = Udp)]
     pub per_datagram: bool,
     /// `false`: with failover, traffic stays on its target when an earlier one recovers.
-    #[setting(default = true, on = All, since = 4)]
+    #[setting(default = true, on = All)]
     pub failback: bool,
 }
 

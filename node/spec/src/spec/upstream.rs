@@ -38,7 +38,7 @@ pub struct UpstreamOptions {
     #[setting(on = Http, pool, or = r#""target", "shop.internal:8080""#)]
     pub host: UpstreamHost,
     /// `true`: a response with `X-Accel-Redirect` is replaced by that file of an internal route.
-    #[setting(on = Http, pool, since = 4)]
+    #[setting(on = Http, pool)]
     pub accel_redirect: bool,
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1;
-use flotilla_raft_store::{App, AppChanged, Fleet, FormatLevel, Outcome};
+use flotilla_raft_store::{App, AppChanged, Fleet, Outcome};
 use flotilla_spec::Replicas;
 
 use super::{
@@ -24,9 +24,7 @@ pub(crate) fn plan_to_pb(
 ) -> v1::PlanAppsReply {
     let mut apps: Vec<_> = changes.iter().map(|changed| app_plan_to_pb(before, after, changed)).collect();
     if let Some(plan) = apps.iter_mut().find(|plan| plan.outcome() != v1::app_changed::Outcome::Unchanged) {
-        plan.warnings.extend(
-            downgrade_warning(before, after, FormatLevel::PREVIOUS_RELEASE).into_iter().chain(warnings),
-        );
+        plan.warnings.extend(warnings);
     }
     let changed = changes.iter().filter(|changed| changed.outcome == Outcome::Changed).count();
     v1::PlanAppsReply {
@@ -35,15 +33,6 @@ pub(crate) fn plan_to_pb(
         index: before.index,
         cluster: before.cluster.name.clone(),
     }
-}
-
-fn downgrade_warning(before: &Fleet, after: &Fleet, release: &str) -> Option<String> {
-    (before.is_readable_by(release) && !after.is_readable_by(release)).then(|| {
-        let level = after.cluster.schema_version;
-        format!(
-            "this apply is the first to use format level {level}: afterwards, no node can return to {release}"
-        )
-    })
 }
 
 pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged) -> v1::AppPlan {
@@ -188,7 +177,7 @@ mod tests {
             advance(Step::Shifting { since: log.now, percent: 100 }),
             advance(Step::Done),
             Transition::Complete { app: app("web"), generation },
-            Transition::TellPresence { node: nodes[1], presence: Presence::Down, why: String::new() },
+            Transition::RecordPresence { node: nodes[1], presence: Presence::Down, why: String::new() },
         ] {
             log.apply(Change::Coordinate { term, transition }).unwrap();
         }
@@ -200,19 +189,5 @@ mod tests {
             plan.warnings.last().unwrap(),
             "node n2 is down, so the new version is not placed on it; it gets the app again when it returns"
         );
-    }
-
-    #[test]
-    fn only_the_apply_that_ends_the_way_back_warns() {
-        let at = |level| {
-            let mut fleet = Fleet::default();
-            fleet.cluster.schema_version = level;
-            fleet
-        };
-        let warning = "this apply is the first to use format level 3: afterwards, no node can return to 0.2";
-        assert_eq!(downgrade_warning(&at(2), &at(3), "0.2").as_deref(), Some(warning));
-        for (before, after, release) in [(1, 2, "0.2"), (3, 3, "0.2"), (1, 3, "0.3")] {
-            assert_eq!(downgrade_warning(&at(before), &at(after), release), None);
-        }
     }
 }

@@ -63,8 +63,8 @@ pub(super) async fn lost_changes(
 /// Returns the commands that would give the cluster the domains of `lost`. The text of an event has only the first few.
 fn domain_differences(lost: &Fleet, current: &Fleet) -> Vec<v1::Event> {
     let (ended, mut by_command, mut bytes) = (lost.wall_time(lost.time), BTreeMap::<_, Vec<&str>>::new(), 0);
-    for (host, saved) in lost.domains().changed_since(current.domains()) {
-        let command = match (saved, current.domains().get(host)) {
+    for (host, saved) in lost.domains.changed_since(&current.domains) {
+        let command = match (saved, current.domains.get(host)) {
             (Some(saved), None) => (&saved.app, "add"),
             (Some(saved), Some(now)) if saved.app != now.app => (&saved.app, "add --move"),
             (None, Some(now)) if now.added_at <= ended => (&now.app, "remove"),
@@ -132,7 +132,7 @@ mod tests {
         let (mut lost, mut current) = (Fleet::default(), Fleet::default());
         let domain = |name, at| Domain::new(app(name), Timestamp(at));
         for host in ["a.test", "b.test", "moved.test", "same.test"] {
-            lost.domains_mut().insert(host, domain("web", 0));
+            lost.domains.insert(host, domain("web", 0));
         }
         for (host, name, at) in [
             ("moved.test", "old", 0),
@@ -140,7 +140,7 @@ mod tests {
             ("gone.test", "web", 0),
             ("new.test", "web", 1),
         ] {
-            current.domains_mut().insert(host, domain(name, at));
+            current.domains.insert(host, domain(name, at));
         }
         let events = domain_differences(&lost, &current);
         assert_eq!(

@@ -3,15 +3,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_api::{
-    sync::{OWNER_LABEL, Sender},
-    v1,
-};
+use flotilla_api::{sync::Sender, v1};
 use flotilla_raft_store::{
-    App, ApplyApp, Change, Command, Fleet, FormatLevel, Member, NodeId, Outcome, Rejection, Reply, RequestId,
-    ScaledBy,
+    Admission, App, ApplyApp, Change, Command, Fleet, NodeId, Outcome, PREVIOUS_RELEASE, Rejection, Reply,
+    RequestId, ScaledBy,
 };
-use flotilla_spec::{Acme, AppName, AppSpec, Violation};
+use flotilla_spec::{Acme, AppName, AppSpec, SYNC_LABEL, Violation};
 use tonic::{Status, metadata::MetadataValue};
 
 use super::{
@@ -109,7 +106,7 @@ fn admit(caller: &CallerContext, changes: Vec<SpecChange>, sender: Sender) -> Re
     let fleet = &authorized.fleet;
     specs.iter().try_for_each(|spec| secrets::check_secrets(fleet, spec))?;
     specs.iter().try_for_each(|spec| certificates::check_app(&caller.credentials, fleet, spec))?;
-    Ok(authorized.bind(Change::ApplyApps { apps: place_all(&caller.control, fleet, changes, sender)? }))
+    Ok(authorized.bind(to_change(&caller.control, fleet, changes, sender)?))
 }
 
 /// Performs a dry run of applying app specs: computes the resulting changes without modifying the cluster.
@@ -130,19 +127,23 @@ pub(super) fn plan(
         certificates::set_issuer(&caller.credentials, &fleet, settings)?;
         changes.iter().try_for_each(|(spec, _)| secrets::check_secrets(&fleet, spec))?;
     }
-    let apps = place_all(&caller.control, &fleet, changes, sender)?;
+    let change = to_change(&caller.control, &fleet, changes, sender)?.in_team(scope.team(), fleet.index);
     // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
     for v1::ModuleToCome { module, size } in request.modules {
         after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
     }
-    let change = Change::ApplyApps { apps }.in_team(scope.team(), fleet.index);
     let command = Command { request: None, time: caller.now(), change };
-    fleet.check_supported(&command.change).map_err(ApiError::from)?;
+    let finalizes = matches!(after.admit(&command).map_err(ApiError::from)?, Admission::ProposeAfter(_));
+    let mut after = after.finalized().into_owned();
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => {
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
-            let warnings = change_warnings(&caller.control, &fleet, &after, &names);
+            let mut warnings = change_warnings(&caller.control, &fleet, &after, &names);
+            if finalizes {
+                let loss = format!("no node can return to {PREVIOUS_RELEASE}");
+                warnings.insert(0, format!("this apply finalizes the upgrade: afterwards, {loss}"));
+            }
             let mut response = tonic::Response::new(convert::plan_to_pb(&fleet, &after, &apps, warnings));
             if new_acme.is_some() {
                 response
@@ -220,7 +221,7 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
         format!("a manual count overrides `replicas`; to remove it, run: flotilla app scale {app} --auto")
     }));
     let is_synced = |fleet: &Fleet, app: &AppName| {
-        fleet.live_app(app).ok().map(|app| app.spec.labels.contains_key(OWNER_LABEL))
+        fleet.live_app(app).ok().map(|app| app.spec.labels.contains_key(SYNC_LABEL))
     };
     let released =
         apps.iter().filter(|app| is_synced(before, app).zip(is_synced(after, app)) == Some((true, false)));
@@ -234,41 +235,6 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
 
 fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
     control.balancers.observed_if_leader().as_ref().map(BalancedNodes::of).unwrap_or_default()
-}
-
-/// Does what an older leader cannot, before app specs are forwarded to it. It would report a new field merely as unknown,
-/// would not notice a new kind of value in an existing field, and would roll out again what sync should leave rolled back.
-pub(super) fn prepare_for_older_leader(
-    fleet: &Fleet,
-    leader: Option<NodeId>,
-    apps: &mut Vec<v1::AppChange>,
-    sender: Sender,
-) -> Result<(), ApiError> {
-    let is_older = |member: &Member| FormatLevel::of(&member.binary_version) != FormatLevel::NEWEST;
-    // During an election, the request goes to whichever member wins.
-    let mut candidates = fleet.current_members().filter(|(node, _)| leader.is_none_or(|it| it == *node));
-    if !candidates.any(|(_, member)| is_older(member)) {
-        return Ok(());
-    }
-    let parse = |app: &v1::AppChange| Some((AppSpec::from_json(&app.spec).ok()?, app.if_version));
-    // The leader rejects an invalid spec.
-    let Some(mut changes) = apps.iter().map(parse).collect::<Option<Vec<_>>>() else { return Ok(()) };
-    prepare_specs(fleet, &mut changes, sender);
-    *apps = changes
-        .iter()
-        .map(|(spec, if_version)| v1::AppChange { spec: spec.to_json(), if_version: *if_version })
-        .collect();
-    let apply = |(spec, if_version)| ApplyApp { spec, if_version, placed: Vec::new() };
-    Ok(fleet.check_supported(&Change::ApplyApps { apps: changes.into_iter().map(apply).collect() })?)
-}
-
-/// Turns the specs of a request into those that are stored. A second call changes nothing.
-fn prepare_specs(fleet: &Fleet, changes: &mut Vec<SpecChange>, sender: Sender) {
-    changes.iter_mut().for_each(|(spec, _)| fleet.normalize_for_members(spec));
-    if sender == Sender::Sync {
-        sync_hold::remove_held(fleet, changes);
-    }
-    changes.iter_mut().for_each(|(spec, _)| sync_hold::set_label(fleet, spec, sender));
 }
 
 fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<SpecChange>, Status> {
@@ -289,24 +255,26 @@ fn check(spec: AppSpec, tolerated: &[Violation]) -> Result<AppSpec, Status> {
     Ok(spec)
 }
 
-fn place_all(
+/// Chooses the nodes of each app, and leaves out what sync must not send again.
+fn to_change(
     control: &ControlPlane,
     fleet: &Fleet,
     mut changes: Vec<SpecChange>,
     sender: Sender,
-) -> Result<Vec<ApplyApp>, Status> {
-    prepare_specs(fleet, &mut changes, sender);
+) -> Result<Change, Status> {
+    sync_hold::prepare(fleet, &mut changes, sender);
     check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
     hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
     let mut placer = Placer::new(control, fleet);
-    changes
+    let apps = changes
         .into_iter()
         .map(|(spec, if_version)| {
             let placed = placer.place(&spec)?;
             check_extensions(&control.reports, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })
         })
-        .collect()
+        .collect::<Result<_, Status>>()?;
+    Ok(sync_hold::command(apps, sender))
 }
 
 /// Rejects new specs, or deletions (`None`), that would redirect a backend of a load balancer.

@@ -111,7 +111,7 @@ pub(super) async fn require_stored(
     caller: &CallerContext,
     change: &Change,
 ) -> Result<(), Status> {
-    let Change::ApplyApps { apps } = change.inner() else { return Ok(()) };
+    let Some(apps) = change.applied_apps() else { return Ok(()) };
     let named = BTreeSet::from_iter(apps.iter().flat_map(|app| app.spec.bundles()));
     if named.is_empty() {
         return Ok(());

@@ -96,7 +96,6 @@ impl CallerContext {
         {
             id.client = format!("{name}/{}", id.client);
         }
-        // Members of version 0.1 do not support this command, but a cluster with mTLS has no such members.
         let change = match &self.principal {
             Some(principal) if self.fleet().trust.is_some() => Change::By {
                 who: auth::with_command(principal, self.command.as_deref()),
@@ -106,8 +105,10 @@ impl CallerContext {
         };
         let command = Command { request, time: self.now(), change };
         // An apply reports its own outcomes, and may be too large for a dry run.
-        let is_apply =
-            matches!(command.change.inner(), Change::ApplyApps { .. } | Change::RestoreApps { .. });
+        let is_apply = matches!(
+            command.change.inner(),
+            Change::ApplyApps { .. } | Change::SyncApps { .. } | Change::RestoreApps { .. }
+        );
         let is_changed = is_apply || self.fleet().is_changed_by(&command);
         let result = self.control.replica.propose(command.request, command.change).await?;
         self.changed.record(match &result {

@@ -94,7 +94,7 @@ impl Domains for Service {
             moved_from.insert(domain.app.clone());
         }
         let is_new =
-            |host: &&String| fleet.domains().get(host).is_none_or(|it| it.app != app || it.is_on_demand);
+            |host: &&String| fleet.domains.get(host).is_none_or(|it| it.app != app || it.is_on_demand);
         let added = Vec::from_iter(hosts.iter().filter(is_new).cloned());
         let (count, change) =
             (added.len(), DomainChange::Add { app, hosts: added, moved_from, is_on_demand: false });
@@ -150,7 +150,7 @@ impl Domains for Service {
             if limit == 0 { HOSTS_MAX } else { HOSTS_MAX.min(limit as usize) },
         );
         let all =
-            fleet.domains().after(&after).take_while(|_| hosts.is_empty()).map(|(host, it)| (&**host, &**it));
+            fleet.domains.after(&after).take_while(|_| hosts.is_empty()).map(|(host, it)| (&**host, &**it));
         let mut listed = all
             .chain(records(&fleet, &hosts).filter(|(host, _)| *host > after.as_str()))
             .filter(|(host, domain)| {
@@ -253,7 +253,7 @@ fn survey<'a>(caller: &CallerContext, fleet: &'a Fleet, app: &str) -> Result<Sur
     let visibility = caller.visibility();
     if !app.is_empty() {
         let app = app_name(app)?;
-        let is_known = fleet.apps.contains_key(&app) || fleet.domains().counts(&app).all > 0;
+        let is_known = fleet.apps.contains_key(&app) || fleet.domains.counts(&app).all > 0;
         if !is_known || !visibility.shows_app(fleet, app.as_str()) {
             return Err(rejected(&flotilla_raft_store::Rejection::NoSuchApp { app }));
         }
@@ -263,7 +263,7 @@ fn survey<'a>(caller: &CallerContext, fleet: &'a Fleet, app: &str) -> Result<Sur
 }
 
 fn records<'a>(fleet: &'a Fleet, hosts: &'a [String]) -> impl Iterator<Item = (&'a str, &'a Domain)> {
-    hosts.iter().filter_map(|host| Some((host.as_str(), &**fleet.domains().get(host)?)))
+    hosts.iter().filter_map(|host| Some((host.as_str(), &**fleet.domains.get(host)?)))
 }
 
 /// Returns them sorted, and each once.

@@ -88,28 +88,18 @@ pub(super) fn is_unreachable(status: &Status) -> bool {
 
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
-    async fn apply_apps(&self, mut request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
-        let (replica, sender) = (self.shared.control_plane()?.replica.clone(), Sender::of(&request));
-        apply::prepare_for_older_leader(
-            &replica.fleet(),
-            replica.leader(),
-            &mut request.get_mut().apps,
-            sender,
-        )?;
+    async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
+        let sender = Sender::of(&request);
+        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request, sender).await?;
         apply::reply(&caller, &before, apps)
     }
 
-    async fn plan_apps(&self, mut request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
-        let (replica, sender) = (self.shared.control_plane()?.replica.clone(), Sender::of(&request));
-        apply::prepare_for_older_leader(
-            &replica.fleet(),
-            replica.leader(),
-            &mut request.get_mut().apps,
-            sender,
-        )?;
+    async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
+        let sender = Sender::of(&request);
+        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
         let acme = request.metadata().get_bin(flotilla_api::ACME_KEY).and_then(|json| json.to_bytes().ok());
         let (caller, request) = on_leader!(self, request, client, plan_apps);
         spawn_blocking(move || apply::plan(&caller, request, sender, acme.as_deref())).await
@@ -453,7 +443,7 @@ impl fleet_server::Fleet for Service {
         let message =
             message.split(char::is_control).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
         let source = caller.visibility().event_source(source);
-        match caller.propose(request_id(request), Change::Tell { source, message }).await? {
+        match caller.propose(request_id(request), Change::RecordSyncEvent { source, message }).await? {
             Ok(_) => Ok(Response::new(v1::TellEventReply {})),
             Err(rejection) => Err(rejected(&rejection)),
         }

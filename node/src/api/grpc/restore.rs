@@ -6,7 +6,7 @@ use flotilla_api::{
     backup::{self, Backup, BackupKey},
     v1,
 };
-use flotilla_raft_store::{App, CertificateChange, Change, Fleet, FormatLevel, Reply, TrustChange, codec};
+use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Reply, TrustChange, codec};
 use flotilla_spec::Listen;
 use futures_util::{Stream, StreamExt as _, future::try_join_all, stream};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -240,7 +240,7 @@ pub(super) async fn restore(
         missing: to_pb(plan.missing),
         warnings: to_pb(plan.warnings),
         kept: plan.kept.iter().map(ToString::to_string).collect(),
-        without_past: !plan::supports_history(&fleet),
+        without_past: false,
     });
     if trial {
         backup::mark_trial(response.metadata_mut());
@@ -254,23 +254,15 @@ fn open(
     fleet: &Fleet,
     upload: &Upload,
 ) -> Result<(v1::BackupHead, Fleet, Keyring), Status> {
+    fleet.check_finalized("a restore").map_err(ApiError::from)?;
     let Backup { head, body, .. } =
         backup::read(&upload.file).map_err(|error| ApiError::InvalidBackup(error.to_string()))?;
     let saved =
         codec::decode_fleet(&body).map_err(|error| ApiError::InvalidBackup(format!("was {error}")))?;
-    let saved = saved.migrated().into_owned();
+    let saved = saved.finalized().into_owned();
     let key = BackupKey::from_bytes(&upload.backup_key, &body);
     if key.is_none() && !upload.backup_key.is_empty() {
         return Err(ApiError::InvalidBackup("does not match its data key".to_owned()).into());
-    }
-    if key.is_some() && fleet.supported_level() < FormatLevel::V0_3 {
-        let message = "a restore with a recovery key needs version 0.3 on all nodes";
-        return Err(status(
-            Code::FailedPrecondition,
-            message,
-            "E0530",
-            "`flotilla node list` shows the versions",
-        ));
     }
     let keyring = Keyring::new(credentials, fleet, &saved, key.as_ref())?;
     if upload.options.trial {
@@ -337,7 +329,7 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
         for (change, result) in group.iter().zip(try_join_all(proposals).await?) {
             match result {
                 Ok(Reply::Apps { apps }) => {
-                    if matches!(change.inner(), Change::RestoreApps { .. } | Change::ApplyApps { .. }) {
+                    if matches!(change.inner(), Change::RestoreApps { .. }) {
                         plan.apps.extend(apps);
                     }
                 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     api::context::{ControlPlane, NodeContext},
-    error::{rejected, status},
+    error::{ApiError, rejected, status},
 };
 
 mod activity;
@@ -42,6 +42,7 @@ impl Targets for Service {
         &self,
         request: Request<v1::AddTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
+        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
@@ -66,6 +67,7 @@ impl Targets for Service {
         &self,
         request: Request<v1::RemoveTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
+        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, remove_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;

@@ -318,7 +318,7 @@ fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
     // Ports for ACME challenges are opened by the agent that serves, which also closes them again.
     fleet.orders.clear();
-    *fleet.domains_mut() = Default::default();
+    fleet.domains = Default::default();
     // A node that the leader has given up would serve apps that it is not assigned.
     fleet.absences.clear();
     if let Some(assignments) = fleet.assignments.get_mut(&me) {

@@ -122,7 +122,7 @@ impl Node {
     ) -> ! {
         let (config, at_reload) = (&self.shared.config, served.borrow().clone());
         let mut apps = ReplacedApps::new(self.shared.proxy.clone(), self.paused_app_updater(), &at_reload);
-        let (mut domains, idle_until) = (at_reload.fleet.domains().checksum(), Instant::now() + config.drain);
+        let (mut domains, idle_until) = (at_reload.fleet.domains.checksum(), Instant::now() + config.drain);
         loop {
             match state_sync::fetch(&config.data_dir, apps.applied().fleet.index).await {
                 Ok(newer) => {

@@ -127,7 +127,7 @@ fn encode_state(served: &LastKnownGood, known_index: u64) -> Vec<u8> {
 }
 
 fn encode_domains(served: &LastKnownGood, known_checksum: u64) -> Vec<u8> {
-    let domains = served.fleet.domains();
+    let domains = &served.fleet.domains;
     if domains.checksum() == known_checksum {
         return Vec::new();
     }

@@ -42,10 +42,10 @@ pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coor
             let drain = wire::AdvanceDrain { node: node.0, phase, why: why.clone() };
             (None, no_generation, Wire::AdvanceDrain(drain))
         }
-        Transition::TellPresence { node, presence, why } => {
+        Transition::RecordPresence { node, presence, why } => {
             let presence = wire::Presence::from(*presence).into();
-            let update = wire::TellPresence { node: node.0, presence, why: why.clone() };
-            (None, no_generation, Wire::TellPresence(update))
+            let update = wire::RecordPresence { node: node.0, presence, why: why.clone() };
+            (None, no_generation, Wire::RecordPresence(update))
         }
         Transition::Scale { app, replicas, short, reason } => {
             let scale = wire::Scale { replicas: *replicas, short: *short, reason: reason.clone() };
@@ -135,8 +135,8 @@ pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition
         wire::Transition::AdvanceDrain(wire::AdvanceDrain { node, phase, why }) => {
             Transition::AdvanceDrain { node: NodeId(node), phase: read_drain_phase(phase)?, why }
         }
-        wire::Transition::TellPresence(wire::TellPresence { node, presence: number, why }) => {
-            Transition::TellPresence { node: NodeId(node), presence: read_liveness(number)?, why }
+        wire::Transition::RecordPresence(wire::RecordPresence { node, presence: number, why }) => {
+            Transition::RecordPresence { node: NodeId(node), presence: read_liveness(number)?, why }
         }
         wire::Transition::Scale(wire::Scale { replicas, short, reason }) => {
             Transition::Scale { app: app?, replicas, short, reason }

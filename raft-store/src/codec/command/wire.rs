@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
+use serde::{Deserialize, Serialize};
+
+use crate::{Blob, Budgets, DomainChange};
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Batch {
@@ -19,7 +22,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -58,6 +61,10 @@ pub(crate) enum Change {
     DrainNode(DrainNode),
     #[prost(message, tag = "14")]
     ScaleApp(ScaleApp),
+    #[prost(message, tag = "15")]
+    SyncApps(ApplyApps),
+    #[prost(message, tag = "16")]
+    Finalize(Empty),
     #[prost(message, tag = "20")]
     PutBalancer(PutBalancer),
     #[prost(string, tag = "21")]
@@ -99,10 +106,19 @@ pub(crate) enum Change {
     #[prost(message, tag = "180")]
     Module(Module),
     #[prost(message, tag = "200")]
-    Tell(Tell),
-    /// A command that was added after version 0.4 (`Extension`), as JSON.
-    #[prost(string, tag = "210")]
-    Extension(String),
+    RecordSyncEvent(SyncEvent),
+    /// [`Acme`] as JSON.
+    #[prost(bytes = "vec", tag = "210")]
+    Acme(Vec<u8>),
+}
+
+/// The commands about customer domains and CAs, which share a tag.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum Acme {
+    Domain(DomainChange),
+    Budgets(Budgets),
+    FallbackAccount(Blob),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -154,7 +170,7 @@ pub(crate) struct ModuleParts {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Tell {
+pub(crate) struct SyncEvent {
     #[prost(string, tag = "1")]
     pub(crate) source: String,
     #[prost(string, tag = "2")]
@@ -169,7 +185,7 @@ pub(crate) struct InTeam {
     pub(crate) authorized_at: u64,
     /// The change to the cluster state that this Raft command makes on behalf of a team. Only the kinds of change that
     /// can be scoped to a team are decoded.
-    #[prost(oneof = "Change", tags = "7, 9, 42, 60, 130")]
+    #[prost(oneof = "Change", tags = "7, 9, 15, 42, 60, 130")]
     pub(crate) change: Option<Change>,
 }
 
@@ -179,7 +195,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -241,6 +257,8 @@ pub(crate) struct RestoreApp {
     pub(crate) version: u64,
     #[prost(message, repeated, tag = "2")]
     pub(crate) past: Vec<super::fleet::wire::HistoryEntry>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) sync: Option<super::fleet::wire::SyncState>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -555,7 +573,7 @@ pub(crate) enum Transition {
     #[prost(message, tag = "15")]
     Note(Note),
     #[prost(message, tag = "16")]
-    TellPresence(TellPresence),
+    RecordPresence(RecordPresence),
     #[prost(message, tag = "30")]
     PlaceStable(Node),
     #[prost(message, tag = "31")]
@@ -571,7 +589,7 @@ pub(crate) struct Note {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct TellPresence {
+pub(crate) struct RecordPresence {
     #[prost(uint64, tag = "1")]
     pub(crate) node: u64,
     #[prost(enumeration = "Presence", tag = "2")]

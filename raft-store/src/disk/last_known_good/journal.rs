@@ -61,18 +61,18 @@ impl Journal {
                 tracing::warn!(%error, "failed to read the last known good certificates and domains")
             }
         }
-        (fleet.certificates, *fleet.domains_mut()) = (records.certificates, records.domains);
+        (fleet.certificates, fleet.domains) = (records.certificates, records.domains);
     }
 
     /// Moves the records out of `fleet` and syncs them. `unused_id` names a new file, if one is needed.
     pub(super) fn store(&mut self, fleet: &mut Fleet, unused_id: u64) -> io::Result<Option<Position>> {
-        if fleet.domains().is_empty() && fleet.certificates.len() <= INLINE_CERTIFICATES_MAX {
+        if fleet.domains.is_empty() && fleet.certificates.len() <= INLINE_CERTIFICATES_MAX {
             self.written = None;
             return Ok(None);
         }
         let records = Records {
             certificates: std::mem::take(&mut fleet.certificates),
-            domains: std::mem::take(fleet.domains_mut()),
+            domains: std::mem::take(&mut fleet.domains),
         };
         let appendable = self.written.as_ref().and_then(|(end, before)| {
             let file = File::options().write(true).open(self.path(end.id)).ok()?;

@@ -758,14 +758,14 @@ fn failed_applies_do_not_push_the_target_of_a_rollback_out_of_the_history() {
         let mut scenario = Scenario::with_version(version);
         scenario.roll_out(&[80], &[N1]);
         for _ in 0..HISTORY_MAX {
-            assert!(scenario.fleet.is_readable_by("0.4.0"));
+            assert_eq!(scenario.fleet.format_level(), 3);
             let (generation, empty) = (scenario.apply_app(APP, &[81], &[N1]), String::new);
             scenario.coordinate(Transition::RollBack { app: name(APP), generation, reason: empty() });
             scenario.coordinate(Transition::RolledBack { app: name(APP), generation, missing: empty() });
         }
         scenario.roll_out(&[82], &[N1]);
         assert_eq!(scenario.fleet.apps[&name(APP)].last_completed().map(|entry| entry.version), target);
-        assert_eq!(scenario.fleet.is_readable_by("0.4.0"), target.is_none());
+        assert_eq!(scenario.fleet.format_level() == 4, target.is_some());
     }
 }
 
@@ -1116,7 +1116,7 @@ fn an_outage_is_recorded_once_and_a_planned_stop_not_at_all() {
         let reason = "it has not reported for 3 s".to_owned();
         Change::Coordinate {
             term: 1,
-            transition: Transition::TellPresence { node: N2, presence, why: reason },
+            transition: Transition::RecordPresence { node: N2, presence, why: reason },
         }
     };
     scenario.assert_rejects(report(Up), "stale: the node is not marked as down");
@@ -1266,7 +1266,7 @@ fn a_target_of_an_auth_service_can_be_drained_once_all_members_support_it() {
             order: TargetOverride::Drain,
         };
         assert_eq!(scenario.try_apply(drain).is_ok(), is_supported, "{version}");
-        assert_eq!(scenario.fleet.is_readable_by("0.4.0"), !is_supported, "{version}");
+        assert_eq!(scenario.fleet.format_level() == 4, is_supported, "{version}");
     }
 }
 
@@ -1382,7 +1382,7 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
         let spec = spec(&name(APP), ports);
         let (past, version) = (history_of(&spec, past), past + 2);
         let apply = ApplyApp { spec, if_version: None, placed: vec![N1, N2] };
-        Change::RestoreApps { apps: vec![RestoreApp { apply, version, past }] }
+        Change::RestoreApps { apps: vec![RestoreApp { apply, version, past, sync: None }] }
     };
     let versions = |scenario: &Scenario| {
         let history = &scenario.fleet.apps[&name(APP)].history;

@@ -131,7 +131,7 @@ pub(crate) fn domain_certificate(serial: u64) -> DomainCertificate {
     }
 }
 
-fn arbitrary_extension() -> impl Strategy<Value = Change> {
+fn arbitrary_acme_change() -> impl Strategy<Value = Change> {
     (0..16_u8, "[a-c]\\.test", arbitrary_app(), arbitrary_app(), 0..9_u64).prop_map(
         |(kind, host, app, other, n)| {
             let (flag, time, certificate) = (n.is_multiple_of(2), Timestamp(n), domain_certificate(n));
@@ -140,9 +140,11 @@ fn arbitrary_extension() -> impl Strategy<Value = Change> {
                     let pause =
                         Pause { scope: PauseScope::Domain(host), until: time, reason: "busy".to_owned() };
                     let budget = Budget { full_at: time, pauses: vec![pause] };
-                    return Extension::Budgets([("https://ca.test".to_owned(), budget)].into()).into();
+                    return Change::Issuance(IssuanceChange::Budgets(
+                        [("https://ca.test".to_owned(), budget)].into(),
+                    ));
                 }
-                1 => return Extension::FallbackAccount(certificate.key).into(),
+                1 => return Change::Issuance(IssuanceChange::FallbackAccount(certificate.key)),
                 2 => DomainChange::Remove { domains: vec![(host, app)] },
                 3 => DomainChange::Retry { domains: vec![(host, app)], renews: flag },
                 4 => {
@@ -296,7 +298,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
         10 => {
             let presences = [Presence::Up, Presence::Down, Presence::Stopped];
             let presence = presences[steps.len() % presences.len()];
-            Transition::TellPresence { node, presence, why: reason }
+            Transition::RecordPresence { node, presence, why: reason }
         }
         _ => Transition::Scale { app, replicas: steps.len() as u32 + 1, short: reason.len() as u32, reason },
     })
@@ -325,6 +327,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         past: history_of(&apply.spec, past),
         apply,
         version,
+        sync: None,
     });
     prop_oneof![
         1 => arbitrary_member().prop_map(|member| Change::InitCluster {
@@ -346,15 +349,23 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
             Change::SetBallot { node, ballot }
         }),
         4 => vec(apply(), 0..3).prop_map(|apps| Change::ApplyApps { apps }),
+        2 => vec(apply(), 0..3).prop_map(|apps| Change::SyncApps { apps }),
+        1 => Just(Change::Finalize),
         1 => vec(restore, 0..2).prop_map(|apps| Change::RestoreApps { apps }),
         1 => arbitrary_spec().prop_map(|spec| {
             Change::Restore(RestoreChange::PrependVersion { entry: history_of(&spec, 1).remove(0) })
         }),
         1 => (arbitrary_app(), arbitrary_member(), vec(20_000..20_004_u16, 0..3)).prop_map(|(app, member, ports)| {
-            Change::Restore(RestoreChange::ReservePorts { apps: [(app, [(member.name, ports)].into())].into() })
+            let reserved = Reservation { ports: [(member.name, ports)].into(), ..Reservation::default() };
+            Change::Restore(RestoreChange::ReservePorts { apps: [(app, reserved)].into() })
         }),
         1 => (0..4_u8, arbitrary_member(), arbitrary_balancer()).prop_map(|(number, member, balancer)| {
-            let deferred = DeferredBalancer { node: member.name, balancer };
+            let deferral = match number {
+                0 => Deferral::Inactive { node: None },
+                1 => Deferral::Inactive { node: Some(member.name) },
+                _ => Deferral::UntilJoined { node: member.name },
+            };
+            let deferred = DeferredBalancer { deferral, balancer };
             Change::Restore(RestoreChange::DeferBalancer { name: format!("lb-{number}"), deferred })
         }),
         1 => (arbitrary_app(), version()).prop_map(|(app, if_version)| Change::DeleteApp { app, if_version }),
@@ -390,12 +401,12 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
             Change::PutBalancer { name: format!("lb-{number}"), balancer, replace }
         }),
         1 => (0..4_u8).prop_map(|number| Change::RemoveBalancer { name: format!("lb-{number}") }),
-        1 => (0..4_u8).prop_map(|number| Change::Tell {
+        1 => (0..4_u8).prop_map(|number| Change::RecordSyncEvent {
             source: "shop".to_owned(),
             message: format!("{number} mistakes"),
         }),
         4 => arbitrary_module_change(),
-        6 => arbitrary_extension(),
+        6 => arbitrary_acme_change(),
         1 => (0..5_u64, arbitrary_node()).prop_map(|(term, node)| {
             Change::TakeControl { term, node, day_offset: WallClockOffset(term.cast_signed() * 700 - 1_500) }
         }),
@@ -443,7 +454,7 @@ impl Intent {
         let members: Vec<NodeId> =
             fleet.members.keys().copied().filter(|node| fleet.member(*node).is_ok()).collect();
         match &self.change {
-            Change::ApplyApps { apps } => {
+            Change::ApplyApps { apps } | Change::SyncApps { apps } => {
                 let adapted = apps.iter().map(|app| ApplyApp {
                     placed: members
                         .iter()
@@ -453,13 +464,16 @@ impl Intent {
                     if_version: None,
                     ..app.clone()
                 });
-                Change::ApplyApps { apps: adapted.collect() }
+                match self.change {
+                    Change::SyncApps { .. } => Change::SyncApps { apps: adapted.collect() },
+                    _ => Change::ApplyApps { apps: adapted.collect() },
+                }
             }
             Change::RestoreApps { apps } => {
                 let adapted = apps.iter().map(|app| RestoreApp {
                     apply: ApplyApp { placed: members.clone(), if_version: None, ..app.apply.clone() },
                     version: app.past.len() as u64 + 1,
-                    past: app.past.clone(),
+                    ..app.clone()
                 });
                 Change::RestoreApps { apps: adapted.collect() }
             }

@@ -62,7 +62,7 @@ fn every_command() -> Batch {
         Transition::AdvanceDrain { node, phase: DrainPhase::Quiet, why: "confirmed".to_owned() },
         Transition::Scale { app: app.clone(), replicas: 3, short: 1, reason: "busy".to_owned() },
         Transition::Note { app: app.clone(), node, message: "probe `smoke` passes again".to_owned() },
-        Transition::TellPresence { node, presence: Presence::Down, why: "no word for 5s".to_owned() },
+        Transition::RecordPresence { node, presence: Presence::Down, why: "no word for 5s".to_owned() },
     ];
     let apply = ApplyApp { spec: spec(&app, &[8080, 0]), if_version: Some(0), placed: vec![NodeId(1), node] };
     let mut changes = vec![
@@ -213,7 +213,7 @@ fn the_encoding_of_restored_apps_is_stable() {
     let spec = spec(&name(1), &[8080]);
     let past = history_of(&spec, 2);
     let apply = ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] };
-    let change = Change::RestoreApps { apps: vec![RestoreApp { apply, version: 4, past }] };
+    let change = Change::RestoreApps { apps: vec![RestoreApp { apply, version: 4, past, sync: None }] };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
     assert_eq!(decode_batch(&check_golden("restore.hex", &encode_batch(&batch))), Ok(batch));
 }
@@ -264,7 +264,7 @@ fn the_encoding_of_joins_during_a_rollout_is_stable() {
 
 #[test]
 fn the_encoding_of_sync_events_is_stable() {
-    let change = Change::Tell { source: "shop".to_owned(), message: "two mistakes".to_owned() };
+    let change = Change::RecordSyncEvent { source: "shop".to_owned(), message: "two mistakes".to_owned() };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
     assert_eq!(decode_batch(&check_golden("tell.hex", &encode_batch(&batch))), Ok(batch));
 }
@@ -337,8 +337,10 @@ fn every_command_is_generated_and_decodes_in_its_wrappers() {
         for change in
             is_allowed.then_some(in_team).into_iter().chain([change]).flat_map(|one| [by(one.clone()), one])
         {
-            let text =
-                if change.extension().is_some() { "Extension".to_owned() } else { format!("{change:?}") };
+            let text = match change {
+                Change::Domain(_) | Change::Issuance(_) => "Acme".to_owned(),
+                _ => format!("{change:?}"),
+            };
             names.extend(text.split([' ', '(']).next().map(str::to_owned));
             let batch = Batch(vec![command(change)]);
             assert_eq!(decode_batch(&encode_batch(&batch)), Ok(batch), "is its tag in the lists of wire.rs?");

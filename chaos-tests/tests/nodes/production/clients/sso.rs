@@ -9,7 +9,7 @@ use super::{
     http::{Http, Version},
     web::{expect_header, expect_page, expect_status, unique_path},
 };
-use crate::production::site::has_0_5_settings;
+use crate::production::site::has_all_settings;
 use crate::{
     oidc::user_agent::UserAgent,
     production::{balancer, targets::SSO_ADDRESS},
@@ -63,7 +63,7 @@ pub(super) async fn wiki(session: &mut Session) -> Result<()> {
     if http.session.is_probe() {
         expect_status(&http.get("/", &[]).await?, 401)?;
         expect_status(&http.get("/static/logo", &[]).await?, 200)?;
-        if has_0_5_settings() {
+        if has_all_settings() {
             expect_status(&http.get("/static/drafts/plan", &[]).await?, 403)?;
             expect_status(&http.get("/static/drafts/plan.css", &[]).await?, 200)?;
         }

@@ -52,18 +52,16 @@ pub(super) async fn www(session: &mut Session, version: Version) -> Result<()> {
     if http.session.is_probe() && version == Version::H2 {
         expect_body(&http.get("/robots.txt", &[]).await?, 200, b"User-agent: *\nAllow: /\n")?;
         expect_header(&http.get("/shop", &[]).await?, "location", "https://shop.example.com/")?;
-        if crate::production::site::has_0_5_settings() {
-            expect_body(&http.get("/assets/site.css", &[]).await?, 200, b"body {}")?;
-            expect_header(&http.get("/legal/", &[]).await?, "content-type", "text/html; charset=utf-8")?;
-            expect_body(
-                &http.get("/legal/assets/text-4f9c2a1b.css", &[]).await?,
-                200,
-                b"body { max-width: 40em }\n",
-            )?;
-        }
+        expect_body(&http.get("/assets/site.css", &[]).await?, 200, b"body {}")?;
+        expect_header(&http.get("/legal/", &[]).await?, "content-type", "text/html; charset=utf-8")?;
+        expect_body(
+            &http.get("/legal/assets/text-4f9c2a1b.css", &[]).await?,
+            200,
+            b"body { max-width: 40em }\n",
+        )?;
         expect_body(&http.get("/broken", &[]).await?, 500, b"<h1>Back soon</h1>")?;
     }
-    if http.session.is_probe() && crate::production::site::has_0_5_settings() {
+    if http.session.is_probe() {
         drop(http);
         let of_www = session.certificate.take();
         let response = Http::new(session, version, "www.customer.example").get("/robots.txt", &[]).await?;
@@ -93,9 +91,7 @@ pub(super) async fn api(session: &mut Session) -> Result<()> {
     }
     if http.session.is_probe() {
         expect_status(&http.get("/v1/", &[]).await?, 401).context("without a token")?;
-        if crate::production::site::has_0_3_settings() {
-            api_policies(&mut http, &bearer).await?;
-        }
+        api_policies(&mut http, &bearer).await?;
     }
     Ok(())
 }
@@ -186,7 +182,7 @@ pub(super) async fn reports(session: &mut Session) -> Result<()> {
         http.session.pause().await;
         http.session.pause().await;
     }
-    if http.session.is_probe() && crate::production::site::has_0_3_settings() {
+    if http.session.is_probe() {
         expect_status(&http.get("/debug/version", &[]).await?, 200)
             .context("on the route without filters")?;
     }

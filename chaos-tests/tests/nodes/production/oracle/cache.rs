@@ -3,7 +3,6 @@
 use crate::production::{
     deployment::{flotilla, wait_until},
     shell::try_sh,
-    site::{has_0_3_settings, has_0_5_settings},
 };
 
 const URL: &str = "https://api.example.com/docs/news";
@@ -12,13 +11,8 @@ const SHARED_URL: &str = "https://api.example.com/docs/assets/site.css";
 /// Checks that a page is served from the HTTP cache, and that the cached copy is no longer served once a purge has
 /// completed. On the route with `share_cache`, a client with a cookie gets hits too.
 pub(super) async fn check() {
-    if !has_0_3_settings() {
-        return;
-    }
     wait_for_hit(URL).await;
-    if has_0_5_settings() {
-        wait_for_hit(&format!("-b id=ann {SHARED_URL}")).await;
-    }
+    wait_for_hit(&format!("-b id=ann {SHARED_URL}")).await;
     flotilla(&format!("cache purge docs --url {URL}")).await.assert_contains("on 3 nodes");
     let status = cache_status(URL).await.unwrap();
     assert!(status.starts_with("Flotilla; fwd=uri-miss; stored"), "{status}");

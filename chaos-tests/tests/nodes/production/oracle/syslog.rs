@@ -4,10 +4,10 @@ use flotilla_chaos_tests::process::SOON;
 use tokio::{net::UdpSocket, time::timeout};
 
 use super::views::should_serve;
-use crate::production::{deployment::Deployment, site::has_0_5_settings};
+use crate::production::deployment::Deployment;
 
 pub(super) async fn check(deployment: &Deployment) {
-    for node in deployment.nodes.iter().filter(|node| should_serve(node) && has_0_5_settings()) {
+    for node in deployment.nodes.iter().filter(|node| should_serve(node)) {
         let (sender, servers) = (UdpSocket::bind("10.0.0.100:0").await.unwrap(), &deployment.targets.syslog);
         for server in servers {
             // The empty datagrams of health checks may have filled its queue.

@@ -9,8 +9,8 @@ use crate::production::{
     shell::try_sh,
 };
 
-/// Checks the cluster's traffic history. Its newest sample must include every node except those that are down or run
-/// version 0.2, and the last hour must contain requests. The check is retried, because a node takes up to 5 s after
+/// Checks the cluster's traffic history. Its newest sample must include every node except those that are down, and
+/// the last hour must contain requests. The check is retried, because a node takes up to 5 s after
 /// startup to record its first sample.
 pub(super) async fn check(deployment: &Deployment) {
     wait_until("the traffic history includes all running nodes", async || query(&deployment.nodes).await)
@@ -19,10 +19,9 @@ pub(super) async fn check(deployment: &Deployment) {
 
 async fn query(nodes: &[Machine]) -> Result<()> {
     let members = nodes.iter().filter(|node| node.state != State::NotAMember);
-    let (recording, missing): (Vec<_>, Vec<_>) =
-        members.partition(|node| node.is_running() && node.release != "0.2");
+    let (recording, missing): (Vec<_>, Vec<_>) = members.partition(|node| node.is_running());
     let Some(node @ Machine { name, address, .. }) = recording.first() else { return Ok(()) };
-    // A released version has no such command, and needs no token on its own machine.
+    // The previous release has no such command, and needs no token on its own machine.
     let token = try_sh(&node.command(&format!("--addr {address} dashboard --token"))).await;
     let token = token.map(|token| format!("--oauth2-bearer {}", token.trim())).unwrap_or_default();
     let curl = format!(

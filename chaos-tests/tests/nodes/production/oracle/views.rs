@@ -17,7 +17,6 @@ use crate::production::{
     deployment::{ExpectedState, try_flotilla, wait_until},
     machine::{Machine, State},
     shell::try_sh,
-    site::has_0_3_settings,
 };
 
 /// The exit code of commands that need a leader and find none.
@@ -129,12 +128,7 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();
     // The client of `api` also checks `docs` and `help`, which share its host.
-    for app in CLIENTS
-        .iter()
-        .map(|client| client.app)
-        .chain(["docs", "help", "syslog"])
-        .filter(|app| has_0_3_settings() || !["docs", "help", "wiki"].contains(app))
-    {
+    for app in CLIENTS.iter().map(|client| client.app).chain(["docs", "help", "syslog"]) {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
         let assigned =
             serving.map(|port| (text(&port["node"]).to_owned(), port["port"].to_string().parse().unwrap()));
@@ -309,9 +303,7 @@ async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()
     let report = if is_broken { Value::Null } else { output.json() };
     let mut checks = items(&report["sections"]).flat_map(|section| items(&section["checks"]));
     let is_about_a_spec = |check: &&Value| ["W0715", "W0716"].contains(&text(&check["code"]));
-    // Version 0.3 also warns about routes with `inherit = false`.
-    let is_current = has_0_3_settings() && nodes.iter().all(|node| node.release != "previous");
-    let warning = checks.find(is_about_a_spec).filter(|_| is_current);
+    let warning = checks.find(is_about_a_spec);
     ensure!(warning.is_none(), "the sample's own apps cause a warning: {warning:?}");
     Ok(())
 }

@@ -27,19 +27,6 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     deployment.dashboard.check(&deployment.nodes).await;
 }
 
-/// Waits until every node serves the reissued certificates after an upgrade from Flotilla 0.2 to 0.3. The first leader
-/// that runs 0.3 re-signs the certificates that the fleet's internal CA issued under 0.2.
-pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
-    // A leader may be elected and sign them at any time, so they are read again for each probe.
-    wait_until("all nodes serve the stored certificates", async || {
-        for (app, name) in ISSUED_CERTIFICATES.into_iter().filter(|(_, name)| name.ends_with(".internal")) {
-            deployment.expected.certificates.insert(app, issued_certificate(name).await);
-        }
-        probe_certificates(deployment).await
-    })
-    .await;
-}
-
 pub(super) async fn change_secrets(deployment: &mut Deployment) {
     deployment.expected.users += 1;
     pki::write_users(deployment.expected.users);

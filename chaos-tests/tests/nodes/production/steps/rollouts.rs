@@ -14,15 +14,24 @@ const N4: usize = 3;
 
 /// Test step: switches the app `api` from one of its two backend versions to the other, with a node-by-node rollout.
 pub(super) async fn apply(deployment: &mut Deployment) {
+    switch_api(deployment, "app apply -f apps/api.toml").await;
+    let error = try_as_deployer("app rollback postgres").await.unwrap_err();
+    assert!(error.contains("E060"), "the deployer must be refused for an app of another team: {error}");
+    check_teams().await;
+}
+
+/// Undoes [`apply`].
+pub(super) async fn roll_back_api(deployment: &mut Deployment) {
+    switch_api(deployment, "app rollback api").await;
+}
+
+async fn switch_api(deployment: &mut Deployment, command: &str) {
     let (old, new) = versions(deployment, "api");
     for host in ["10.0.1.31", "10.0.1.32"] {
         site::edit("apps/api.toml", &format!("{host}:{old}"), &format!("{host}:{new}"));
     }
-    as_deployer("app apply -f apps/api.toml").await;
+    as_deployer(command).await;
     deployment.expected.versions.insert("api", new);
-    let error = try_as_deployer("app rollback postgres").await.unwrap_err();
-    assert!(error.contains("E060"), "the deployer must be refused for an app of another team: {error}");
-    check_teams().await;
 }
 
 pub(super) async fn canary(deployment: &mut Deployment) {
@@ -64,6 +73,18 @@ pub(super) async fn join_and_drain(deployment: &mut Deployment) {
 
     let chosen = deployment.choose(Role::Leader).await;
     let index = if deployment.nodes[chosen].name == canary { (chosen + 1) % 3 } else { chosen };
+    drain(deployment, index).await;
+    promote(deployment, " --full").await;
+
+    flotilla(&format!("node remove n4 --yes {DRAIN}")).await;
+    let n4 = &mut deployment.nodes[N4];
+    n4.wait_for_exit().await;
+    n4.wipe().await;
+    n4.state = State::NotAMember;
+}
+
+/// Drains a node and brings it back.
+pub(super) async fn drain(deployment: &mut Deployment, index: usize) {
     let name = deployment.nodes[index].name.clone();
     for (command, state) in
         [(format!("node drain {name} {DRAIN}"), State::Drained), (format!("node undrain {name}"), State::Up)]
@@ -72,13 +93,6 @@ pub(super) async fn join_and_drain(deployment: &mut Deployment) {
         deployment.nodes[index].state = state;
         oracle::check(deployment).await;
     }
-    promote(deployment, " --full").await;
-
-    flotilla(&format!("node remove n4 --yes {DRAIN}")).await;
-    let n4 = &mut deployment.nodes[N4];
-    n4.wait_for_exit().await;
-    n4.wipe().await;
-    n4.state = State::NotAMember;
 }
 
 const DRAIN: &str = "--quiet-for 1s --deadline 1m";

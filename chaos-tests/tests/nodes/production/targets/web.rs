@@ -65,7 +65,7 @@ pub(super) fn identity_provider(jwks: String, request: Request) -> std::future::
     std::future::ready(match request.uri().path() {
         "/keys" => text(200, jwks),
         "/envoy.service.auth.v3.Authorization/Check" => grpc::authorize(&request),
-        "/verify" if is_staff && (is_for_service || !crate::production::site::has_0_5_settings()) => {
+        "/verify" if is_staff && is_for_service => {
             let mut response = text(200, String::new());
             response.headers_mut().insert("x-user", "ann".parse().unwrap());
             response

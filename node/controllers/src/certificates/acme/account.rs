@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_proxy::certificate;
-use flotilla_raft_store::{Blob, Extension, Fleet, Issuer, OrderChange};
+use flotilla_raft_store::{Blob, Change, Fleet, IssuanceChange, Issuer, OrderChange};
 use flotilla_spec::{Acme, ExternalAccount};
 use instant_acme::{Account, AccountBuilder, Error, ExternalAccountKey, NewAccount};
 use serde::{Deserialize, Serialize};
@@ -155,7 +155,11 @@ impl AcmeClient {
         match authority {
             Authority::First => self.propose(OrderChange::Account { account }).await,
             Authority::Fallback => {
-                super::propose_change(&self.replica, Extension::FallbackAccount(account).into()).await
+                super::propose_change(
+                    &self.replica,
+                    Change::Issuance(IssuanceChange::FallbackAccount(account)),
+                )
+                .await
             }
         }
     }
@@ -235,7 +239,7 @@ pub(super) fn issuer_of(fleet: &Fleet, authority: Authority) -> Option<Arc<Issue
         Authority::First => first.clone(),
         Authority::Fallback => Arc::new(Issuer {
             settings: first.settings.of_fallback()?,
-            account: fleet.issuance().fallback_account.clone(),
+            account: fleet.issuance.fallback_account.clone(),
         }),
     })
 }

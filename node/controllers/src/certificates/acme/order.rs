@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flotilla_proxy::certificate::{self, CertificateInfo, CertifiedPem, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, CertificateChange, Challenge, Change, DomainChange, FormatLevel, OpenOrder,
-    OrderChange, Origin, Timestamp,
+    Availability, Certificate, CertificateChange, Challenge, Change, DomainChange, OpenOrder, OrderChange,
+    Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
@@ -77,12 +77,12 @@ impl AcmeClient {
         let (host, problem, not_before) = (host.to_owned(), failure.message.clone(), later(now, after));
         let change = match subject {
             Subject::Domain(_) => DomainChange::FailOrder { host, problem, not_before, ends }.into(),
-            Subject::Host(_) => Change::Certificate(CertificateChange::Order(
-                match fleet.supported_level() >= FormatLevel::V0_3 {
-                    true => OrderChange::RecordFailure { host, problem, not_before, ends },
-                    false => OrderChange::Fail { host, problem, not_before, ends },
-                },
-            )),
+            Subject::Host(_) => Change::Certificate(CertificateChange::Order(OrderChange::RecordFailure {
+                host,
+                problem,
+                not_before,
+                ends,
+            })),
         };
         // If the proposal is lost in a leader change, the new leader retries and sees the failure itself.
         let _lost = propose_change(&self.replica, change).await;

@@ -50,7 +50,7 @@ impl DefaultApps {
         hosts: &[String],
     ) -> anyhow::Result<BTreeSet<String>> {
         let fleet = replica.fleet();
-        let is_new = |host: &&String| fleet.domains().get(host).is_none_or(|domain| domain.app != *app);
+        let is_new = |host: &&String| fleet.domains.get(host).is_none_or(|domain| domain.app != *app);
         let hosts = hosts.iter().filter(is_new).filter(|host| scope.needs_unused_name(&fleet, app, host));
         let hosts = Vec::from_iter(hosts.cloned());
         if hosts.is_empty() {
@@ -64,11 +64,11 @@ impl DefaultApps {
     pub async fn sites_in_backup(&self, replica: &Replica, backup: &Fleet) -> SitesByTeam {
         let (fleet, mut by_team) = (&*replica.fleet(), BTreeMap::<String, Vec<String>>::new());
         in_place(|| {
-            for (host, saved) in backup.domains().iter() {
+            for (host, saved) in backup.domains.iter() {
                 let exists = fleet.apps.contains_key(&saved.app);
                 let teams = if exists { &fleet.teams } else { &backup.teams };
                 if let Some(team) = teams.team_of_app(&saved.app)
-                    && (!exists || fleet.domains().get(host).is_none())
+                    && (!exists || fleet.domains.get(host).is_none())
                 {
                     by_team.entry(team.to_owned()).or_default().push(host.to_string());
                 }
@@ -179,12 +179,12 @@ impl DefaultApps {
 
 /// Returns, for each app, a domain that this node's certificates would keep from being added now.
 pub fn conflicts(proxy: &Proxy, fleet: &Fleet) -> Vec<(AppName, Denial)> {
-    let of_teams = fleet.domains().apps().filter(|app| fleet.teams.team_of_app(app).is_some());
+    let of_teams = fleet.domains.apps().filter(|app| fleet.teams.team_of_app(app).is_some());
     let conflict = |app: &AppName| {
         let scope = Scope::default();
         let rivals = rivals_of(fleet, |other| scope.may_take_from(fleet, app, other));
         let sites = sites_of(proxy, fleet, rivals.into_iter().map(|rival| &rival.spec.name));
-        let (host, _) = fleet.domains().iter().take_while(|_| !sites.is_empty()).find(|(host, domain)| {
+        let (host, _) = fleet.domains.iter().take_while(|_| !sites.is_empty()).find(|(host, domain)| {
             domain.app == *app && is_covered(&sites, host) && scope.needs_unused_name(fleet, app, host)
         })?;
         Some((app.clone(), certificate_denial(fleet, app, host)))

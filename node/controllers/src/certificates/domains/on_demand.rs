@@ -99,7 +99,7 @@ impl OnDemand {
 
     /// Runs on the leader. The first of `apps` that approves the name gets it.
     pub async fn decide(&self, host: &str, mut apps: Vec<AppName>) -> Verdict {
-        if self.replica.fleet().domains().get(host).is_some() {
+        if self.replica.fleet().domains.get(host).is_some() {
             return Verdict::Added;
         }
         let faults = self.progress.ask_faults();
@@ -161,7 +161,7 @@ impl OnDemand {
         let has_leader =
             self.replica.leader().is_some_and(|it| it != self.replica.me() || self.replica.has_quorum());
         let nodes = u32::try_from(fleet.current_members().count()).unwrap_or(u32::MAX);
-        let result = match fleet.domains().get(host) {
+        let result = match fleet.domains.get(host) {
             Some(_) => return Some(has_leader),
             None if !has_leader => "failed",
             None if parse_domain(host).is_err() => "cached",
@@ -229,7 +229,7 @@ impl OnDemand {
             })?;
         let is_admitted =
             |fleet: &Fleet| in_place(|| DomainAdmission::new(fleet, &scope, app, &sites).check(host)).is_ok();
-        if fleet.domains().counts(app).pending_on_demand >= PENDING_MAX && is_admitted(&fleet) {
+        if fleet.domains.counts(app).pending_on_demand >= PENDING_MAX && is_admitted(&fleet) {
             propose_change(&self.replica, make_room(&fleet, app).into()).await?;
         }
         let _claims = if fleet.teams.is_empty() { None } else { Some(self.claim_changes.lock().await) };
@@ -312,7 +312,7 @@ impl OnDemand {
 
 /// Removes a tenth of the pending domains: those that are stuck, and else the oldest. A handshake adds them again.
 fn make_room(fleet: &Fleet, app: &AppName) -> DomainChange {
-    let pending = fleet.domains().iter().filter(|(_, it)| it.app == *app && it.is_pending_on_demand());
+    let pending = fleet.domains.iter().filter(|(_, it)| it.app == *app && it.is_pending_on_demand());
     let mut pending = Vec::from_iter(pending);
     pending.sort_by_key(|(_, domain)| (!is_stuck(domain), domain.added_at));
     let removed = pending.into_iter().take(PENDING_MAX / 10);
@@ -348,7 +348,7 @@ fn stuck_domains_make_room_for_a_new_one() {
         };
         let domain =
             Domain { is_on_demand: number >= 100, dns, ..Domain::new(app.clone(), Timestamp(number)) };
-        fleet.domains_mut().insert(&format!("{number}.test"), domain);
+        fleet.domains.insert(&format!("{number}.test"), domain);
     }
     let DomainChange::Remove { domains } = make_room(&fleet, &app) else { panic!() };
     assert_eq!((domains.len(), &*domains[0].0, &*domains[1].0), (100, "900.test", "100.test"));

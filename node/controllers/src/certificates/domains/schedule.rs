@@ -125,28 +125,28 @@ impl Schedule {
         let mut is_outdated = std::mem::replace(&mut self.directories, directories) != self.directories;
         if !fleet.apps.ptr_eq(&before.apps)
             || !fleet.rollouts.ptr_eq(&before.rollouts)
-            || !fleet.domains().apps().eq(before.domains().apps())
+            || !fleet.domains.apps().eq(before.domains.apps())
         {
             let policies =
-                fleet.domains().apps().filter_map(|app| Some((app.clone(), Policy::of(fleet, app)?)));
+                fleet.domains.apps().filter_map(|app| Some((app.clone(), Policy::of(fleet, app)?)));
             let old = std::mem::replace(&mut self.policies, policies.collect());
-            is_outdated |= before.domains().apps().any(|app| old.get(app) != self.policies.get(app));
+            is_outdated |= before.domains.apps().any(|app| old.get(app) != self.policies.get(app));
         }
         for host in std::mem::take(&mut self.finished) {
             self.places.remove(&host);
             self.place(&host, now);
         }
-        fleet.domains().changed_since(before.domains()).for_each(|(host, _)| self.place(host, now));
+        fleet.domains.changed_since(&before.domains).for_each(|(host, _)| self.place(host, now));
         for change in before.certificates.diff(&fleet.certificates) {
             let (DiffItem::Add(name, _)
             | DiffItem::Update { new: (name, _), .. }
             | DiffItem::Remove(name, _)) = change;
-            if fleet.domains().get(name).is_some() {
+            if fleet.domains.get(name).is_some() {
                 self.place(&name.as_str().into(), now);
             }
         }
         if is_outdated {
-            fleet.domains().iter().for_each(|(host, _)| self.place(host, now));
+            fleet.domains.iter().for_each(|(host, _)| self.place(host, now));
         }
         // A queue has no timers, and the first of these may have become a renewal.
         let first_reissue = |this: &Self| Some(this.queues.get(&Queue::Reissue)?.first()?.1.clone());
@@ -240,7 +240,7 @@ impl Schedule {
     }
 
     fn domains(&self) -> &Domains {
-        self.fleet.domains()
+        &self.fleet.domains
     }
 
     fn take_order(&mut self, queue: &Queue, ledger: &mut Ledger, now: Timestamp) -> Option<Job> {

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_api::health::Severity;
 use flotilla_raft_store::{
-    Blob, Change, Command, DomainCertificate, DomainChange, Extension, Fleet, Issuer, IssuerChain,
+    Blob, Change, Command, DomainCertificate, DomainChange, Fleet, IssuanceChange, Issuer, IssuerChain,
     RenewalWindow, Timestamp,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -126,7 +126,7 @@ impl World {
             false if self.now / DAY % 7 == 5 => Finding::Unknown("timed out".to_owned()),
             false => Finding::Matches,
         };
-        let domain = self.fleet.domains().get(host).unwrap();
+        let domain = self.fleet.domains.get(host).unwrap();
         let (may_order, change) =
             finding.apply_to(host, domain, &Policy::of(&self.fleet, &domain.app).unwrap());
         change.into_iter().for_each(|change| self.apply(change));
@@ -142,8 +142,7 @@ impl World {
         if !self.check_dns(host) {
             return Attempt::Skipped;
         }
-        let (domain, now, ca) =
-            (self.fleet.domains().get(host).unwrap().clone(), self.now, authority as usize);
+        let (domain, now, ca) = (self.fleet.domains.get(host).unwrap().clone(), self.now, authority as usize);
         let window = domain
             .certificate
             .as_ref()
@@ -226,13 +225,13 @@ impl World {
                 schedule.finish(&job);
             }
         }
-        if ledger.budgets != self.fleet.issuance().budgets {
-            self.apply(Extension::Budgets(ledger.budgets.clone()));
+        if ledger.budgets != self.fleet.issuance.budgets {
+            self.apply(Change::Issuance(IssuanceChange::Budgets(ledger.budgets.clone())));
         }
     }
 
     fn state(&self, host: &str) -> State {
-        let domain = self.fleet.domains().get(host).unwrap();
+        let domain = self.fleet.domains.get(host).unwrap();
         State::of(domain, Policy::of(&self.fleet, &domain.app).as_ref(), Timestamp(self.now))
     }
 }
@@ -255,7 +254,7 @@ fn run(scenario: Scenario) -> World {
             world.moved_away.insert(format!("www.customer-{day}.test").into());
         }
         if is_midnight && day % 7 == 3 && day > 7 {
-            let active = world.fleet.domains().iter().filter(|(_, domain)| domain.certificate.is_some());
+            let active = world.fleet.domains.iter().filter(|(_, domain)| domain.certificate.is_some());
             let host = active.map(|(host, _)| host.clone()).nth(usize::try_from(day / 7).unwrap());
             world.behind_cdn.extend(host);
         }
@@ -264,18 +263,18 @@ fn run(scenario: Scenario) -> World {
         }
         let (is_election, polls) = (random.random_ratio(1, 1_000), world.polls);
         if is_election {
-            (schedule, ledger) = (Schedule::default(), Ledger::new(world.fleet.issuance().budgets.clone()));
+            (schedule, ledger) = (Schedule::default(), Ledger::new(world.fleet.issuance.budgets.clone()));
         }
         world.work(&mut schedule, &mut ledger);
         assert!(!is_election || world.polls == polls, "a new leader fetched renewal windows");
-        for (host, domain) in world.fleet.domains().iter().take_while(|_| is_midnight) {
+        for (host, domain) in world.fleet.domains.iter().take_while(|_| is_midnight) {
             let Some(certificate) = &domain.certificate else { continue };
             let has_left = world.moved_away.contains(host);
             assert!(has_left || world.now + DAY < certificate.not_after.0, "{host} expires on day {day}");
         }
         world.now += STEP;
     }
-    for (host, domain) in world.fleet.domains().iter().filter(|(host, _)| !host.starts_with("signup")) {
+    for (host, domain) in world.fleet.domains.iter().filter(|(host, _)| !host.starts_with("signup")) {
         let expected = match &domain.certificate {
             None if world.moved_away.contains(host) => State::WaitingForDns,
             Some(it) if world.moved_away.contains(host) && it.not_after.0 <= world.now => State::Failing,
@@ -344,14 +343,13 @@ fn a_domain_that_has_left_is_reported_and_costs_few_orders_until_it_returns() {
             world.now += HOUR;
         }
         let survey = Survey::new(&world.fleet, &Progress::default(), Timestamp(world.now), |_| true);
-        let described =
-            survey.describe("left.test", world.fleet.domains().get("left.test").unwrap()).unwrap();
+        let described = survey.describe("left.test", world.fleet.domains.get("left.test").unwrap()).unwrap();
         assert_eq!(described.state, state.name(), "day {day}");
         assert_eq!(described.reason.contains("found A 192.0.2.1"), severity.is_some(), "day {day}");
         let severities = Vec::from_iter(survey.problems().into_iter().map(|problem| problem.severity));
         assert_eq!(severities, Vec::from_iter(severity.map(Severity::name)), "day {day}");
     }
-    let failures = world.fleet.domains().get("left.test").unwrap().order.as_ref().unwrap().failures;
+    let failures = world.fleet.domains.get("left.test").unwrap().order.as_ref().unwrap().failures;
     assert!((20..60).contains(&failures), "{failures}");
     world.moved_away.clear();
     for _ in 0..7 {

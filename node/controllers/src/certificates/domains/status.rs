@@ -43,7 +43,7 @@ impl<'a> Survey<'a> {
         now: Timestamp,
         includes_app: impl Fn(&str) -> bool,
     ) -> Self {
-        let apps = fleet.domains().apps().filter(|app| includes_app(app.as_str()));
+        let apps = fleet.domains.apps().filter(|app| includes_app(app.as_str()));
         let policies = apps.map(|app| (app, Policy::of(fleet, app))).collect();
         Self {
             fleet,
@@ -82,7 +82,7 @@ impl<'a> Survey<'a> {
         let policy = policy.as_deref();
         let certificate = policy.and_then(|policy| policy.certificate(domain));
         let found = found_of(domain).filter(|found| !found.starts_with(OWN_FAULT)).unwrap_or_default();
-        let paused = paused_name(&self.fleet.issuance().budgets, host, self.now.fleet);
+        let paused = paused_name(&self.fleet.issuance.budgets, host, self.now.fleet);
         let paused = paused.filter(|_| state == State::Ordering && !is_open(domain));
         let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
         let next_try = match (&domain.dns, certificate.zip(policy.and_then(|it| it.origin))) {
@@ -166,7 +166,7 @@ impl<'a> Survey<'a> {
 
     /// A domain is not blamed for a CA that takes no orders at all.
     pub fn authority_problem(&self) -> Option<HealthProblem> {
-        let budgets = self.fleet.issuance().budgets.iter().take_while(|_| !self.policies.is_empty());
+        let budgets = self.fleet.issuance.budgets.iter().take_while(|_| !self.policies.is_empty());
         let mut pauses =
             budgets.flat_map(|(url, budget)| budget.pauses.iter().map(move |pause| (url, pause)));
         let (url, pause) = pauses.find(|(_, pause)| pause.scope == PauseScope::Everything)?;
@@ -180,7 +180,7 @@ impl<'a> Survey<'a> {
     }
 
     fn visible(&self) -> impl Iterator<Item = (&'a str, &'a Domain, State)> {
-        let all = self.fleet.domains().iter().take_while(|_| !self.policies.is_empty());
+        let all = self.fleet.domains.iter().take_while(|_| !self.policies.is_empty());
         all.filter_map(|(host, domain)| Some((&**host, &**domain, self.state(host, domain)?)))
     }
 

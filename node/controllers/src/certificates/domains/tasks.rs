@@ -30,7 +30,7 @@ pub(in crate::certificates) async fn run(client: &AcmeClient, job: &Job) -> anyh
             });
         }
         Job::PollWindow(host) => {
-            let certificate = fleet.domains().get(host).and_then(|domain| domain.certificate.as_ref());
+            let certificate = fleet.domains.get(host).and_then(|domain| domain.certificate.as_ref());
             let Some(certificate) = certificate else { return Ok(Attempt::Skipped) };
             let window = Box::pin(client.domain_window(certificate)).await;
             let Some(renewal) = window.filter(|_| window != certificate.renewal) else {
@@ -52,7 +52,7 @@ pub(in crate::certificates) async fn run(client: &AcmeClient, job: &Job) -> anyh
             DomainChange::Issue { certificates: tokio::task::spawn_blocking(sign).await?? }
         }
         Job::Remove(hosts) => {
-            let records = hosts.iter().filter_map(|host| Some((host, fleet.domains().get(host)?)));
+            let records = hosts.iter().filter_map(|host| Some((host, fleet.domains.get(host)?)));
             let pending = records.filter(|(_, domain)| domain.is_pending_on_demand());
             DomainChange::Remove {
                 domains: pending.map(|(host, it)| (host.to_string(), it.app.clone())).collect(),
@@ -86,13 +86,13 @@ pub(in crate::certificates) fn certificate(
 /// Records the result, and returns whether a certificate may be ordered.
 async fn check_dns(client: &AcmeClient, host: &str) -> anyhow::Result<bool> {
     let fleet = client.replica.fleet();
-    let Some(policy) = fleet.domains().get(host).and_then(|domain| Policy::of(&fleet, &domain.app)) else {
+    let Some(policy) = fleet.domains.get(host).and_then(|domain| Policy::of(&fleet, &domain.app)) else {
         return Ok(false);
     };
     let servers = fleet.issuer.as_ref().map(|issuer| issuer.settings.dns_server_addresses());
     drop(fleet);
     let finding = dns::check(&DnsProbe::new(servers.unwrap_or_default()).await, host, &policy.targets).await;
-    let Some(domain) = client.replica.fleet().domains().get(host).cloned() else { return Ok(false) };
+    let Some(domain) = client.replica.fleet().domains.get(host).cloned() else { return Ok(false) };
     let (may_order, change) = finding.apply_to(host, &domain, &policy);
     if let Some(change) = change {
         propose_change(&client.replica, change.into()).await?;

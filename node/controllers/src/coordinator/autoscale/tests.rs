@@ -184,8 +184,6 @@ fn an_app_scales_up_during_a_rollout_and_after_a_failed_apply() {
     let tables = r#","placement":{"autoscale":{"min":1,"max":3,"target_connections":100}}"#;
     for has_failed in [false, true] {
         let (mut scenario, app) = (crate::balancer::testing::Scenario::default(), crate::testing::app("web"));
-        // As in an upgraded cluster; a new one starts at the newest level.
-        scenario.log.fleet.cluster.schema_version = FormatLevel::V0_3.into();
         scenario.apply("web", "80", tables, &[NodeId(1)]);
         scenario.roll_out("web");
         let generation = scenario.apply("web", "81", if has_failed { "" } else { tables }, &[NodeId(1)]);
@@ -197,6 +195,5 @@ fn an_app_scales_up_during_a_rollout_and_after_a_failed_apply() {
         let planned = scale(&scenario.log.fleet, &scenario.observed, &history, now);
         assert!(matches!(planned[..], [Transition::Scale { replicas: 3, .. }]), "{planned:?}");
         scenario.coordinate(planned[0].clone());
-        assert_eq!(scenario.log.fleet.is_readable_by("0.4.0"), !has_failed);
     }
 }

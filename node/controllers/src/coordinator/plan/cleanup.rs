@@ -370,7 +370,6 @@ mod tests {
                 }
             }
             assert_eq!(scenario.log.fleet.assignments[&NodeId(3)].len(), 2);
-            assert!(!scenario.log.fleet.is_readable_by("0.4.0"));
         }
     }
 

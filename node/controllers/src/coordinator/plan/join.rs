@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{Desired, FormatLevel, GenerationId, GenerationState, NodeId, Rollout, Transition};
+use flotilla_raft_store::{Desired, GenerationId, GenerationState, NodeId, Rollout, Transition};
 use flotilla_spec::{AppSpec, Replicas};
 
 use super::{AppView, Plan, WaitReason};
@@ -121,9 +121,6 @@ fn check_assignable(
     generation: GenerationId,
     spec: &AppSpec,
 ) -> Result<(), WaitReason> {
-    if view.fleet.supported_level() < FormatLevel::V0_3 {
-        return Err(WaitReason::OlderMembers);
-    }
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
         return Err(WaitReason::NoReportYet);

@@ -143,10 +143,6 @@ impl Scenario {
                 };
                 self.change(Change::SetAvailability { node: self.node(name), availability }, out);
             }
-            ["version", name, version] => {
-                let member = Member { binary_version: (*version).to_owned(), ..member(name) };
-                self.change(Change::UpdateMember { node: self.node(name), member }, out);
-            }
             ["rack", name, rack] => {
                 let member =
                     Member { labels: [("rack".to_owned(), (*rack).to_owned())].into(), ..member(name) };
@@ -455,7 +451,6 @@ impl Scenario {
             let term = self.log.fleet.cluster.controller.term;
             for transition in planned.commands {
                 let change = Change::Coordinate { term, transition };
-                self.log.fleet.check_supported(&change).unwrap();
                 self.log.apply(change.clone()).unwrap();
                 assert!(self.log.apply(change).is_err(), "a repeated command was not rejected");
             }
@@ -506,7 +501,7 @@ impl Scenario {
                 format!("choose other ports for {generation} on {} than {taken:?}", name(node))
             }
             Transition::AdvanceDrain { node, phase, why } => format!("drain {}: {phase}: {why}", name(node)),
-            Transition::TellPresence { node, presence, why } => {
+            Transition::RecordPresence { node, presence, why } => {
                 format!("{} is {}: {why}", name(node), format!("{presence:?}").to_lowercase())
             }
             Transition::Scale { app, replicas, short, reason } => {

@@ -115,8 +115,6 @@ pub(crate) enum WaitReason {
     StableFirst,
     /// The generation still has traffic on the node, although its rollout was superseded.
     Superseded,
-    /// Nodes cannot be added to an app during its rollout while any cluster member is older than version 0.3.
-    OlderMembers,
     NoCapacity {
         reason: String,
     },
@@ -200,8 +198,7 @@ impl WaitStatus {
             | WaitReason::AwaitingReplacement
             | WaitReason::Handover { .. }
             | WaitReason::StableFirst
-            | WaitReason::Superseded
-            | WaitReason::OlderMembers => None,
+            | WaitReason::Superseded => None,
         }
     }
 
@@ -310,10 +307,6 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             WaitReason::StableFirst => {
                 write!(f, "prepares generation {generation} once the stable version is healthy on it")
             }
-            WaitReason::OlderMembers => write!(
-                f,
-                "cannot get generation {generation} during the rollout until all members run 0.3 or later"
-            ),
             WaitReason::NoCapacity { reason } => write!(f, "cannot place generation {generation}: {reason}"),
         }
     }

@@ -65,7 +65,7 @@ fn audit<'a>(fleet: &'a Fleet, names: &ResolvedNames) -> BTreeMap<(&'a Object, &
         by_team.entry(team).or_default().push(object);
     }
     let (mut found, mut domains) = (BTreeMap::new(), BTreeMap::<_, Vec<&str>>::new());
-    for (host, domain) in fleet.domains().iter().take_while(|_| !by_team.is_empty()) {
+    for (host, domain) in fleet.domains.iter().take_while(|_| !by_team.is_empty()) {
         domains.entry(&domain.app).or_default().push(host);
     }
     for (team, objects) in by_team {

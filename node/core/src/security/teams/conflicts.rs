@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
+use flotilla_raft_store::{Fleet, Grant, GrantKind, ListenerHost, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, split_claim};
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
     pattern::{covers, identified_app, is_narrower, normalize_path},
     scope::owns_reserved,
 };
-use crate::{hosts::ListenerHost, security::app_certificates};
+use crate::security::app_certificates;
 
 const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
@@ -111,7 +111,7 @@ impl<'a> Conflicts<'a> {
                 .filter(|host| !owns_reserved(team, apps, app, host))
             {
                 self.others.apps.insert(app);
-                self.others.insert_host(host.host);
+                self.others.insert_host(host.host.clone());
             }
         }
         self
@@ -227,7 +227,7 @@ impl<'a> Conflicts<'a> {
         // Below a team's own grant, the domains of others keep their traffic, as their hosts do.
         let mut granted = self.team.into_iter().flat_map(|(_, team)| granted_hosts(team));
         let is_foreign = |app: &AppName| !self.own.apps.contains(app);
-        let (domains, name) = (self.fleet.domains(), split_claim(host).0);
+        let (domains, name) = (&self.fleet.domains, split_claim(host).0);
         let is_taken = match name.contains('*') {
             false => domains.get(name).is_some_and(|domain| is_foreign(&domain.app)),
             true if granted.any(|pattern| pattern != ANY_HOST && covers(pattern, host)) => false,

@@ -46,7 +46,7 @@ impl Scope {
             return Ok(());
         }
         let new =
-            || hosts.iter().filter(|host| fleet.domains().get(host).is_none_or(|domain| domain.app != *app));
+            || hosts.iter().filter(|host| fleet.domains.get(host).is_none_or(|domain| domain.app != *app));
         // One error names all grants that are missing.
         let missing = missing_domains(fleet, app, new().map(String::as_str)).collect();
         Denial::if_missing(team.unwrap_or_default(), &Object::App(app.clone()), &missing)?;
@@ -134,7 +134,7 @@ pub fn routes_behind_domains(before: &Fleet, after: &Fleet, app: &AppName) -> Ve
     let hosts = |fleet: &Fleet| {
         BTreeSet::from_iter(fleet.live_app(app).into_iter().flat_map(|it| default_app_hosts(&it.spec)))
     };
-    let is_taken = |host: &&String| after.domains().get(host).is_some_and(|domain| domain.app != *app);
+    let is_taken = |host: &&String| after.domains.get(host).is_some_and(|domain| domain.app != *app);
     let warning = |host| format!("app {app} gets no requests for {host}, which is a domain of another app");
     hosts(after).difference(&hosts(before)).filter(is_taken).map(warning).collect()
 }

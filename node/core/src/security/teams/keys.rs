@@ -62,7 +62,7 @@ impl Scope {
             return Err(name_taken(object, team));
         }
         if let (Some(team), None) = (owner, named.or(own))
-            && fleet.migrated().teams.owner(object).is_some_and(|owner| !owner.has_outside_writer)
+            && fleet.with_origins().teams.owner(object).is_some_and(|owner| !owner.has_outside_writer)
         {
             let help = format!("choose another name, or write {team}/{name} to replace it for that team");
             return Err(Denial::not_owner(format!("{object} belongs to team {team}"), &help));
@@ -188,9 +188,8 @@ pub(super) fn missing_hosts<'a>(
     hosts: impl Iterator<Item = &'a str>,
 ) -> BTreeSet<MissingGrant> {
     let granted = || fleet.teams.get(team).into_iter().flat_map(granted_hosts);
-    let is_own_domain = |host: &str| {
-        fleet.domains().get(host).is_some_and(|it| fleet.teams.team_of_app(&it.app) == Some(team))
-    };
+    let is_own_domain =
+        |host: &str| fleet.domains.get(host).is_some_and(|it| fleet.teams.team_of_app(&it.app) == Some(team));
     let missing = hosts
         .filter(|host| !granted().any(|pattern| covers(pattern, host)) && !is_own_domain(host))
         .map(|host| MissingGrant {

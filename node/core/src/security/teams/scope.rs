@@ -3,17 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
+use flotilla_raft_store::{Fleet, HistoryEntry, ListenerHost, Object, Owner, Role};
 use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
 use super::{
     Denial, bundles::check_bundles, check_grants, conflicts::Conflicts, grants::missing_grants,
     pattern::matches,
 };
-use crate::{
-    hosts::ListenerHost,
-    security::{Caller, Principal, oidc_users::is_oidc_user},
-};
+use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
 /// unrestricted.
@@ -67,9 +64,9 @@ impl Scope {
         // A new app of that name would get the domains, hosts and ports that a restore has reserved.
         if before.is_none()
             && (team.is_some() || !apps.is_empty())
-            && (fleet.domains().counts(app).all > 0
+            && (fleet.domains.counts(app).all > 0
                 || ListenerHost::awaiting_restore(fleet, app)
-                    .any(|host| !owns_reserved(self.team(), apps, app, &host)))
+                    .any(|host| !owns_reserved(self.team(), apps, app, host)))
         {
             let help = "an admin can repeat the restore, or release the name";
             return Err(Denial::not_owner(format!("app {app} is not restored yet"), help));

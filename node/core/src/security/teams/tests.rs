@@ -478,18 +478,12 @@ fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
 }
 
 #[test]
-fn port_0_avoids_granted_ports_once_no_member_can_return_to_0_4() {
-    for (level, expected) in [(3, 20_000), (4, 20_011)] {
-        let (mut fixture, node) = (TestFleet::with_teams(), NodeId(1));
-        let mut member = crate::testing::member("n1");
-        member.binary_version = "0.5.0".to_owned();
-        fixture.write(None, Change::UpdateMember { node, member }).unwrap();
-        fixture.0.fleet.cluster.schema_version = level;
-        fixture.grant("bank", "port=20000-20010");
-        fixture.grant("wide", "port=1-65535");
-        fixture.deploy(Some("shop"), spec("web", json!({})));
-        assert_eq!(fixture.0.fleet.assignments_of(node, &app("web")).next().unwrap().1.ports, [expected]);
-    }
+fn port_0_avoids_granted_ports() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.grant("bank", "port=20000-20010");
+    fixture.grant("wide", "port=1-65535");
+    fixture.deploy(Some("shop"), spec("web", json!({})));
+    assert_eq!(fixture.0.fleet.assignments_of(NodeId(1), &app("web")).next().unwrap().1.ports, [20_011]);
 }
 
 #[test]

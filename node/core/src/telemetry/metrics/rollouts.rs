@@ -96,7 +96,7 @@ impl RolloutOutcome {
             | Transition::Note { .. }
             | Transition::ChoosePorts { .. }
             | Transition::AdvanceDrain { .. }
-            | Transition::TellPresence { .. }
+            | Transition::RecordPresence { .. }
             | Transition::Scale { .. } => return None,
         };
         let started = rollout(app, *generation)?.started;

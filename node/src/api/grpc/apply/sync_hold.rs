@@ -1,23 +1,26 @@
-//! Keeps `flotilla sync` from rolling out again a spec that a user or the gate has rolled back.
-//!
-//! Each version of a synced app has a label with the digest of the spec that sync had sent last. A rollback brings back
-//! an older label, which then differs from that of the last apply. An edit records that difference in its own label, so
-//! the hold outlasts the history. A label is readable at every format level.
+//! Leaves out of a sync the specs that a user or the gate has rolled back.
 
-use flotilla_api::sync::{OWNER_LABEL, Sender};
-use flotilla_raft_store::{App, Cause, Fleet, RolloutState, spec_digest};
+use flotilla_api::sync::Sender;
+use flotilla_raft_store::{ApplyApp, Change, Fleet};
 use flotilla_spec::AppSpec;
 
-/// `DIGEST-VERSION` in the spec that sync has sent, and `DIGEST-edited` or `DIGEST-held` in later edits.
-const LABEL: &str = "synced-spec";
-const HELD: &str = "held";
+/// Turns the specs of a request into those that are proposed.
+pub(super) fn prepare<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>, sender: Sender) {
+    if sender == Sender::Sync {
+        remove_held(&fleet.finalized(), changes);
+    }
+    changes.iter_mut().for_each(|(spec, _)| fleet.carry_sync_label(spec));
+}
 
-/// Removes from the specs of a sync those that stay rolled back. An app that exchanges hosts with one that is sent is
-/// sent too, because half of a move loses the host.
-pub(super) fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
-    let is_held_spec = |spec: &AppSpec| {
-        fleet.live_app(&spec.name).is_ok_and(|app| is_held(fleet, app) && last_sent(app) == digest(spec))
-    };
+pub(super) fn command(apps: Vec<ApplyApp>, sender: Sender) -> Change {
+    match sender {
+        Sender::User => Change::ApplyApps { apps },
+        Sender::Sync => Change::SyncApps { apps },
+    }
+}
+
+/// An app that exchanges hosts with one that is sent is sent too, because half of a move loses the host.
+fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
     let served =
         |spec: &AppSpec| fleet.live_app(&spec.name).ok().and_then(|app| fleet.serving_spec(app)).cloned();
     let gives = |one: &AppSpec, other: &AppSpec| {
@@ -25,7 +28,7 @@ pub(super) fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
             !flotilla_spec::handed_over((old.as_ref(), one), (served(other).as_deref(), other)).is_empty()
         })
     };
-    let (mut held, mut sent): (Vec<_>, Vec<_>) = changes.drain(..).partition(|(spec, _)| is_held_spec(spec));
+    let (mut held, mut sent): (Vec<_>, Vec<_>) = changes.drain(..).partition(|(spec, _)| fleet.holds(spec));
     while let Some(linked) =
         held.iter().position(|(one, _)| sent.iter().any(|(other, _)| gives(one, other) || gives(other, one)))
     {
@@ -34,83 +37,13 @@ pub(super) fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
     *changes = sent;
 }
 
-/// Sets the label of a spec that is about to be applied. It causes a new version only if sync's spec has changed.
-pub(super) fn set_label(fleet: &Fleet, spec: &mut AppSpec, sender: Sender) {
-    spec.labels.remove(LABEL);
-    let label = match fleet.live_app(&spec.name).ok().filter(|app| sender == Sender::Sync || is_synced(app)) {
-        None => (sender == Sender::Sync).then(|| format!("{}-1", digest(spec))),
-        Some(app) => {
-            let (new, sent) = (digest(spec), last_sent(app));
-            let is_known = new == sent && !is_reverted(fleet, app);
-            if (sender == Sender::User || is_known) && new == digest(&app.spec) {
-                app.spec.labels.get(LABEL).cloned()
-            } else if sender == Sender::Sync || new == sent {
-                // The version makes the revert of a spec that is rolled back a change, although the same spec serves.
-                Some(format!("{new}-{}", app.version + 1))
-            } else {
-                Some(format!("{sent}-{}", if is_held(fleet, app) { HELD } else { "edited" }))
-            }
-        }
-    };
-    spec.labels.extend(label.map(|label| (LABEL.to_owned(), label)));
-}
-
-/// Whether the spec that sync has sent last is rolled back.
-fn is_held(fleet: &Fleet, app: &App) -> bool {
-    // A spec that has failed in the hands of a user gets an attempt by sync.
-    let has_failed = is_synced(app) && is_reverted(fleet, app);
-    let in_effect = fleet.serving_spec(app).filter(|_| has_failed).unwrap_or(&app.spec);
-    let is_marked = in_effect.labels.get(LABEL).is_some_and(|label| label.ends_with(HELD));
-    // The usual case, which needs no digest.
-    if !is_marked && **in_effect == *last_applied(app) {
-        return false;
-    }
-    let sent = last_sent(app);
-    (is_marked || origin(in_effect) != sent) && digest(in_effect) != sent
-}
-
-fn is_reverted(fleet: &Fleet, app: &App) -> bool {
-    let rollout = fleet.rollouts.get(&(app.spec.name.clone(), app.wanted));
-    fleet.has_failed_apply(app) || rollout.is_some_and(|rollout| rollout.state == RolloutState::RollingBack)
-}
-
-fn is_synced(app: &App) -> bool {
-    [LABEL, OWNER_LABEL].iter().any(|key| last_applied(app).labels.contains_key(*key))
-}
-
-fn last_applied(app: &App) -> &AppSpec {
-    app.history.iter().rfind(|entry| entry.cause == Cause::Applied).map_or(&*app.spec, |entry| &*entry.spec)
-}
-
-fn last_sent(app: &App) -> String {
-    origin(last_applied(app))
-}
-
-/// The digest of the spec that sync had sent last when `spec` was applied.
-fn origin(spec: &AppSpec) -> String {
-    let label = spec.labels.get(LABEL).and_then(|label| label.split_once('-'));
-    label.map_or_else(|| digest(spec), |(digest, _)| digest.to_owned())
-}
-
-/// Identifies a spec as it is in its file.
-fn digest(spec: &AppSpec) -> String {
-    let mut spec = spec.clone();
-    spec.labels.retain(|key, _| key != LABEL && key != OWNER_LABEL);
-    let prefix = spec_digest(&spec)[..8].iter().fold(0_u64, |prefix, byte| (prefix << 8) | u64::from(*byte));
-    format!("{prefix:016x}")
-}
-
 #[cfg(test)]
 mod tests {
-    use flotilla_api::v1::AppChange;
-    use flotilla_raft_store::{ApplyApp, Change, Member, NodeId, Step, Transition};
+    use flotilla_raft_store::{App, NodeId, RolloutState, Step, Transition};
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::{
-        api::grpc::apply::prepare_for_older_leader,
-        testing::{TestLog, app, member, spec},
-    };
+    use crate::testing::{TestLog, app, spec};
 
     const NODE: NodeId = NodeId(1);
 
@@ -126,16 +59,10 @@ mod tests {
         /// Applies specs as the leader does, and returns the names of those that are not held.
         fn send(&mut self, sender: Sender, specs: Vec<AppSpec>) -> Vec<String> {
             let mut changes: Vec<_> = specs.into_iter().map(|spec| (spec, None)).collect();
-            if sender == Sender::Sync {
-                remove_held(&self.0.fleet, &mut changes);
-            }
+            prepare(&self.0.fleet, &mut changes, sender);
             let names = changes.iter().map(|(spec, _)| spec.name.to_string()).collect();
-            let label = |(mut spec, if_version): (AppSpec, Option<u64>)| {
-                set_label(&self.0.fleet, &mut spec, sender);
-                ApplyApp { spec, if_version, placed: vec![NODE] }
-            };
-            let apps = changes.into_iter().map(label).collect();
-            self.0.apply(Change::ApplyApps { apps }).unwrap();
+            let place = |(spec, if_version)| ApplyApp { spec, if_version, placed: vec![NODE] };
+            self.0.apply(command(changes.into_iter().map(place).collect(), sender)).unwrap();
             names
         }
 
@@ -211,39 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_holds_and_labels_specs_for_an_older_leader() {
-        let mut cluster = Cluster::new();
-        cluster.deploy(Sender::Sync, "good");
-        cluster.deploy(Sender::Sync, "bad");
-        cluster.roll_back(1);
-        let mut fleet = cluster.0.fleet.clone();
-        for (node, version) in [(1, "0.4.0"), (2, env!("CARGO_PKG_VERSION"))] {
-            let member = Member { binary_version: version.to_owned(), ..member(&format!("n{node}")) };
-            fleet.members.insert(NodeId(node), member.into());
-        }
-        for (leader, file, expected) in [
-            (Some(NodeId(1)), "bad", vec![]),
-            (None, "bad", vec![]),
-            (Some(NodeId(1)), "fixed", vec![true]),
-            (Some(NodeId(2)), "bad", vec![false]),
-        ] {
-            let mut apps = vec![AppChange { spec: web(file).to_json(), if_version: None }];
-            prepare_for_older_leader(&fleet, leader, &mut apps, Sender::Sync).unwrap();
-            let has_label =
-                |app: &AppChange| AppSpec::from_json(&app.spec).unwrap().labels.contains_key(LABEL);
-            assert_eq!(Vec::from_iter(apps.iter().map(has_label)), expected, "{leader:?} {file}");
-        }
-    }
-
-    #[test]
-    fn the_label_makes_no_version_of_an_unchanged_spec() {
+    fn sync_makes_no_version_of_an_unchanged_spec() {
         for first in [Sender::User, Sender::Sync] {
             let mut cluster = Cluster::new();
             for sender in [first, Sender::Sync, Sender::User, Sender::Sync] {
                 assert!(cluster.deploy(sender, "same"));
             }
             assert_eq!(cluster.web().version, 1);
-            assert_eq!(cluster.web().spec.labels.is_empty(), first == Sender::User);
         }
     }
 
@@ -258,7 +159,6 @@ mod tests {
         assert!(!cluster.deploy(Sender::Sync, "bad"));
     }
 
-    /// The model remembers what the cluster must work out from its labels.
     #[test]
     fn sync_holds_exactly_what_was_rolled_back_in_any_order_of_commands() {
         for seed in 0..5 {

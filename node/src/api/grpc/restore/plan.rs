@@ -10,9 +10,9 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, FormatLevel, GenerationId, HISTORY_MAX,
-    HistoryEntry, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState, ScaledBy, TargetOverride,
-    TargetSetting, Timestamp, check_size,
+    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, GenerationId, HISTORY_MAX, HistoryEntry,
+    NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState, ScaledBy, TargetOverride, TargetSetting,
+    Timestamp, check_size,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
@@ -122,23 +122,15 @@ pub(super) fn plan(
     let Fleet {
         // The steps below restore these.
         teams: _, trust: _, certificates: _, root: _, issuer: _, apps: _, generations: _, port_reservations: _,
-        balancers: _, deferred_balancers: _,
+        balancers: _, deferred_balancers: _, domains: _, issuance: _,
         // These are uploaded before the plan is made.
         modules: _,
         // These belong to the cluster that was backed up.
         index: _, time: _, cluster: _, members: _, absences: _, ballots: _, recovery: _, ports: _, assignments: _,
         rollouts: _, orders: _, cache_purges: _, audit: _, events: _, requests: _,
     } = backup;
-    let with_history = supports_history(fleet);
-    let mut planner = RestorePlanner {
-        fleet: fleet.clone(),
-        observed,
-        backup,
-        keyring,
-        now,
-        with_history,
-        plan: Plan::default(),
-    };
+    let mut planner =
+        RestorePlanner { fleet: fleet.clone(), observed, backup, keyring, now, plan: Plan::default() };
     planner.plan.kept = live_apps(fleet).filter(|app| is_absent(backup, &app.spec.name)).map(name).collect();
     planner.restore_teams();
     planner.with_saved_usage(RestorePlanner::restore_keys);
@@ -150,19 +142,11 @@ pub(super) fn plan(
     planner.restore(wanted);
     planner.restore_domains(fleet, before_apps, sites);
     planner.expedite();
-    if with_history {
-        planner.restore_older_versions();
-    }
+    planner.restore_older_versions();
     planner.report_exports(fleet);
     planner.restore_balancers();
     planner.report_ports();
     planner.plan
-}
-
-/// Whether the cluster supports restoring the version history of apps. Members older than 0.2 would halt on the Raft
-/// command that restores it.
-pub(super) fn supports_history(fleet: &Fleet) -> bool {
-    fleet.supported_level() >= FormatLevel::V0_2
 }
 
 /// Whether a backup was written by this cluster, possibly before a recovery gave it a new id.
@@ -177,7 +161,6 @@ struct RestorePlanner<'a> {
     backup: &'a Fleet,
     keyring: &'a Keyring,
     now: Clocks,
-    with_history: bool,
     plan: Plan,
 }
 
@@ -216,7 +199,12 @@ impl RestorePlanner<'_> {
             match self.authorize(spec).and_then(|()| place(&scaled, self.former_nodes(app))) {
                 Ok(placed) => {
                     let apply = ApplyApp { spec: AppSpec::clone(spec), if_version: None, placed };
-                    wanted.push(RestoreApp { apply, version: number, past: history });
+                    wanted.push(RestoreApp {
+                        apply,
+                        version: number,
+                        past: history,
+                        sync: self.backup.sync_state(app),
+                    });
                 }
                 Err(reason) => self.add_missing(&format!("app {}", spec.name), reason),
             }
@@ -264,10 +252,7 @@ impl RestorePlanner<'_> {
     /// Adds a batch of apps from the backup to the restore plan. The apps must all have the same [`Self::creator_of`].
     fn apply(&mut self, apps: Vec<RestoreApp>) -> Result<(), String> {
         let team = apps.first().and_then(|app| self.creator_of(&app.apply.spec));
-        let change = match self.with_history {
-            true => Change::RestoreApps { apps },
-            false => Change::ApplyApps { apps: apps.into_iter().map(|app| app.apply).collect() },
-        };
+        let change = Change::RestoreApps { apps };
         if let Reply::Apps { apps } = self.attempt(change.in_team(team.as_deref(), self.fleet.index))? {
             // Restore overrides right after the apps, so that a drained target is drained before they take traffic.
             for changed in &apps {
@@ -363,7 +348,6 @@ impl RestorePlanner<'_> {
         let command = Command { request: None, time: self.now.fleet, change };
         // A command that is too large would otherwise pass the dry run, and stop the rest of the restore.
         let (command, _) = check_size(command).map_err(|error| error.to_string())?;
-        self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;
         let mut after = self.fleet.clone();
         let reply = after.apply(self.fleet.index + 1, &command).map_err(|error| error.to_string())?;
         self.fleet = after;

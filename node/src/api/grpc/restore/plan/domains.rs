@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node_core::hosts::ListenerHost;
-use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension, Fleet};
+use flotilla_raft_store::{
+    Change, Domain, DomainCertificate, DomainChange, Fleet, IssuanceChange, ListenerHost,
+};
 use flotilla_spec::{AppName, claims};
 
 use super::{
@@ -33,10 +34,9 @@ impl RestorePlanner<'_> {
     pub(super) fn reserve_domains(&mut self) {
         let served = served_claims(&self.fleet);
         for (app, mut domains) in self.saved_domains().by_app {
-            let keys = self.fleet.port_reservations.get(&app).into_iter().flat_map(BTreeMap::keys);
-            let ports =
-                BTreeSet::from_iter(keys.filter_map(|key| Some(ListenerHost::from_key(key)?.address.port())));
-            if !ports.is_empty() && !self.fleet.apps.contains_key(&app) {
+            let hosts = ListenerHost::awaiting_restore(&self.fleet, &app);
+            let ports = BTreeSet::from_iter(hosts.map(|host| host.address.port()));
+            if !ports.is_empty() {
                 domains.retain(|(host, _)| !ports.iter().any(|port| is_served(&served, *port, host)));
                 self.add_domains(&app, domains);
             }
@@ -64,10 +64,10 @@ impl RestorePlanner<'_> {
                 };
                 let (mut denials, mut reserved) = (Vec::new(), Vec::new());
                 domains.retain(|(host, _)| {
-                    let is_kept = before.domains().get(host).is_some() && before.apps.contains_key(app);
+                    let is_kept = before.domains.get(host).is_some() && before.apps.contains_key(app);
                     // A conflict that the backup already has did not stop the domain there either.
                     let denial = check(host).filter(|_| !is_kept && saved.check(host).is_ok());
-                    if denial.is_some() && self.fleet.domains().get(host).is_some() {
+                    if denial.is_some() && self.fleet.domains.get(host).is_some() {
                         reserved.push((host.clone(), app.clone()));
                     }
                     denial.map(|denial| denials.push(denial)).is_none()
@@ -84,7 +84,7 @@ impl RestorePlanner<'_> {
             }
             if !self.fleet.apps.contains_key(app) {
                 // The others would be reserved although a running app serves them.
-                domains.retain(|(host, _)| self.fleet.domains().get(host).is_some());
+                domains.retain(|(host, _)| self.fleet.domains.get(host).is_some());
             }
             self.add_domains(app, domains);
             self.report_moved_traffic(before, &served, app);
@@ -110,10 +110,10 @@ impl RestorePlanner<'_> {
             };
             others.extend(served.iter().filter(is_rival).cloned());
         }
-        let all = self.fleet.domains().iter().take_while(|_| !others.is_empty());
+        let all = self.fleet.domains.iter().take_while(|_| !others.is_empty());
         let mut moved = all.filter(|(host, domain)| {
             domain.app == *app
-                && before.domains().get(host).is_none()
+                && before.domains.get(host).is_none()
                 && spec.listen.iter().any(|listen| is_served(&others, listen.port, host))
         });
         let Some((first, _)) = moved.next() else { return };
@@ -131,11 +131,11 @@ impl RestorePlanner<'_> {
         let fallback = first.as_ref().and_then(|first| first.of_fallback());
         let directories = Vec::from_iter(first.into_iter().chain(fallback).map(|it| it.directory));
         let backup = self.backup;
-        let apps = BTreeSet::from_iter(backup.domains().apps().filter(|app| {
+        let apps = BTreeSet::from_iter(backup.domains.apps().filter(|app| {
             backup.live_app(app).is_ok_and(|app| !self.has_other_owner(version_of(backup, app).spec))
         }));
-        for (host, saved) in backup.domains().iter().filter(|(_, it)| apps.contains(&it.app)) {
-            let current = self.fleet.domains().get(host).cloned();
+        for (host, saved) in backup.domains.iter().filter(|(_, it)| apps.contains(&it.app)) {
+            let current = self.fleet.domains.get(host).cloned();
             if current.as_ref().is_some_and(|current| current.app != saved.app) {
                 taken.push(host.to_string());
                 continue;
@@ -163,7 +163,7 @@ impl RestorePlanner<'_> {
     }
 
     fn add_domains(&mut self, app: &AppName, mut domains: Vec<(String, Domain)>) {
-        domains.retain(|(host, it)| it.certificate.is_some() || self.fleet.domains().get(host).is_none());
+        domains.retain(|(host, it)| it.certificate.is_some() || self.fleet.domains.get(host).is_none());
         let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
         while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
             self.warn(&format!("domain {host}"), "another app now has it in its `hosts`".to_owned());
@@ -181,15 +181,15 @@ impl RestorePlanner<'_> {
     }
 
     pub(super) fn restore_fallback_account(&mut self) {
-        let saved = &self.backup.issuance().fallback_account;
+        let saved = &self.backup.issuance.fallback_account;
         if self.backup.issuer.is_some()
             && !saved.is_empty()
-            && self.fleet.issuance().fallback_account.is_empty()
+            && self.fleet.issuance.fallback_account.is_empty()
             && let Some(account) = self.reseal(saved)
         {
             self.restore_item(
                 "account with the fallback CA".to_owned(),
-                Extension::FallbackAccount(account).into(),
+                Change::Issuance(IssuanceChange::FallbackAccount(account)),
             );
         }
     }

@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node_core::hosts::ListenerHost;
-use flotilla_raft_store::{App, Change, Fleet, PortsByNode, RestoreChange};
+use flotilla_raft_store::{App, Change, Fleet, ListenerHost, PortsByNode, Reservation, RestoreChange};
 use flotilla_spec::{ANY_HOST, AppName, Replicas, claims, split_claim};
 
 use super::{CHANGE_BYTES, RestorePlanner, already_serving, is_absent, live_apps, version_of};
@@ -16,29 +15,33 @@ impl RestorePlanner<'_> {
         let served = served_claims(&self.fleet);
         let (mut apps, mut size) = (BTreeMap::new(), 0);
         for app in live_apps(self.backup) {
-            let mut ports = saved_ports(self.backup, app);
+            let mut new = Reservation { ports: saved_ports(self.backup, app), hosts: BTreeSet::new() };
             let reserved = self.fleet.port_reservations.get(&app.spec.name);
             for host in self.backup.serving_spec(app).into_iter().flat_map(|spec| ListenerHost::all_of(spec))
             {
                 let team = self.backup.teams.team_of_app(&app.spec.name).map(str::to_owned);
                 let host = ListenerHost { team, ..host };
                 // What a running app serves moves only with a rollout, which may be denied or fail.
-                let key = host.to_key();
-                if reserved.is_some_and(|all| all.contains_key(&key))
+                if reserved.is_some_and(|all| all.hosts.contains(&host))
                     || host.is_shareable && !is_served(&served, host.address.port(), &host.host)
                 {
-                    ports.insert(key, Vec::new());
+                    new.hosts.insert(host);
                 }
             }
-            if ports.is_empty()
-                || reserved == Some(&ports)
+            if new == Reservation::default()
+                || reserved == Some(&new)
                 || already_serving(&self.fleet, version_of(self.backup, app).spec).is_some()
             {
                 continue;
             }
             // With room for the framing and the app's name.
-            size += ports.iter().map(|(key, ports)| key.len() + 4 * ports.len() + 80).sum::<usize>();
-            apps.insert(app.spec.name.clone(), ports);
+            size += new.ports.iter().map(|(node, ports)| node.len() + 4 * ports.len() + 80).sum::<usize>();
+            size += new
+                .hosts
+                .iter()
+                .map(|host| serde_json::to_vec(host).map_or(0, |json| json.len()) + 80)
+                .sum::<usize>();
+            apps.insert(app.spec.name.clone(), new);
             if size >= CHANGE_BYTES {
                 self.reserve(std::mem::take(&mut apps));
                 size = 0;
@@ -49,7 +52,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    fn reserve(&mut self, apps: BTreeMap<AppName, PortsByNode>) {
+    fn reserve(&mut self, apps: BTreeMap<AppName, Reservation>) {
         if let Err(reason) = self.attempt(Change::Restore(RestoreChange::ReservePorts { apps })) {
             self.warn("the hosts and allocated ports of apps", format!("failed to reserve them: {reason}"));
         }

@@ -1,6 +1,6 @@
 use flotilla_raft_store::{
-    Balancer, BalancerKind, DeferredBalancer, Haproxy, Member, RestoreChange, Step, TeamChange, Transition,
-    WallClockOffset, codec,
+    Balancer, BalancerKind, Deferral, DeferredBalancer, Haproxy, Member, RestoreChange, Step, TeamChange,
+    Transition, WallClockOffset, codec,
 };
 
 use super::*;
@@ -236,8 +236,10 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
     assert_eq!(missing, ["app web"]);
     new.restore(&old.0.fleet);
     // An earlier version stored the balancer like this, to become active with its node.
-    let deferred =
-        DeferredBalancer { node: "n2".to_owned(), balancer: Balancer::clone(&old.0.fleet.balancers["edge"]) };
+    let deferred = DeferredBalancer {
+        deferral: Deferral::UntilJoined { node: "n2".to_owned() },
+        balancer: Balancer::clone(&old.0.fleet.balancers["edge"]),
+    };
     new.0.apply(Change::Restore(RestoreChange::DeferBalancer { name: "edge".to_owned(), deferred })).unwrap();
     assert_eq!(warnings(&new.restore(&old.0.fleet)), [""; 0]);
     assert!(new.0.fleet.balancers.is_empty());
@@ -289,13 +291,6 @@ fn a_port_that_cannot_be_kept_is_reported() {
     let moved = "port 20000 of app shop on node n1: it cannot be kept; the app has port 20002 there";
     assert_eq!(warnings(&new.restore(&old.0.fleet)), [moved]);
     assert_eq!(new.port("admin", LOCAL_NODE), 20_001);
-
-    // Members of version 0.2 do not support port reservations.
-    let mut mixed = TestCluster::new();
-    let member = Member { binary_version: "0.2.0".to_owned(), ..member("n2") };
-    mixed.0.apply(Change::AddMember { member }).unwrap();
-    let found = warnings(&mixed.restore(&old.0.fleet));
-    assert!(found.len() == 3 && found[0].contains("n2 runs 0.2.0"), "{found:?}");
 }
 
 #[test]
@@ -560,13 +555,13 @@ fn domains_are_restored_before_any_app_and_a_team_gets_only_those_that_it_may_ha
         |_, _| Err(String::new()),
     );
     waiting.changes.into_iter().for_each(|change| drop(new.0.apply(change).unwrap()));
-    assert_eq!(new.0.fleet.domains().len(), 2);
+    assert_eq!(new.0.fleet.domains.len(), 2);
     assert!(create(&mut new).unwrap_err().to_string().contains("must be restored"));
     for change in new.plan(&old.0.fleet).changes {
         new.0.apply(change).unwrap();
-        assert!(new.0.fleet.apps.is_empty() || new.0.fleet.domains().get("b.test").is_none());
+        assert!(new.0.fleet.apps.is_empty() || new.0.fleet.domains.get("b.test").is_none());
     }
-    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains().len()), (1, 1));
+    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains.len()), (1, 1));
 }
 
 #[test]
@@ -597,7 +592,7 @@ fn a_limited_caller_gets_nothing_of_another_owners_app_that_is_not_restored_yet(
         old.0.apply(change.in_team(owner, old.0.fleet.index)).unwrap();
         old.complete(name);
     }
-    old.0.fleet.domains_mut().insert("a.customer.test", Domain::new(app("sites"), Timestamp(0)));
+    old.0.fleet.domains.insert("a.customer.test", Domain::new(app("sites"), Timestamp(0)));
     let (keyring, sites) = (Keyring::default(), SitesByTeam::new());
     let waiting =
         plan(&new.0.fleet, None, &old.0.fleet, &keyring, &sites, new.now(), |_, _| Err(String::new()));
@@ -628,7 +623,7 @@ fn a_limited_caller_gets_nothing_of_another_owners_app_that_is_not_restored_yet(
     let hosts = ["admin.plain.test".to_owned()];
     assert!(limited("ci").check_domains(&new.0.fleet, &app("ci"), &hosts, &BTreeSet::new()).is_err());
     assert_eq!(new.restore(&old.0.fleet).missing, []);
-    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains().len()), (4, 1));
+    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains.len()), (4, 1));
 }
 
 #[test]
@@ -639,7 +634,7 @@ fn a_restore_warns_if_a_domain_takes_requests_from_a_wildcard() {
     let sites = spec("sites", &listen("edge.test"), r#","domains":{}"#);
     old.0.apply(Change::ApplyApps { apps: vec![apply(sites)] }).unwrap();
     old.complete("sites");
-    old.0.fleet.domains_mut().insert("a.shop.test", Domain::new(app("sites"), Timestamp(0)));
+    old.0.fleet.domains.insert("a.shop.test", Domain::new(app("sites"), Timestamp(0)));
     for (running, warns) in [("*.bank.test", false), ("*.shop.test", true)] {
         let mut new = TestCluster::new();
         new.deploy("web", &listen(running), "");
@@ -668,7 +663,7 @@ fn a_restored_domain_goes_to_no_other_owner_and_takes_no_site() {
     };
     let restores = |old, now: Teams, sites: anyhow::Result<BTreeSet<String>>| {
         let (mut backup, cluster) = (fleet(old).0.fleet, TestCluster(now.0));
-        backup.domains_mut().insert("a.example", Domain::new(app("sites"), Timestamp(0)));
+        backup.domains.insert("a.example", Domain::new(app("sites"), Timestamp(0)));
         let (keyring, sites) = (Keyring::default(), [("shop".to_owned(), sites)].into());
         let plan = plan(&cluster.0.fleet, None, &backup, &keyring, &sites, cluster.now(), |_, _| {
             Ok(vec![LOCAL_NODE])

@@ -1,0 +1,129 @@
+//! What the replay of a log of version 0.5 must know about its specs.
+
+use serde_json::Value;
+
+use crate::{
+    AppSpec,
+    template::{Part, Placeholder},
+    validate::placeholder::{Context, texts},
+};
+
+/// The stored keys that 0.5 added to an app, and to the same tables of a listener, a pool or a route.
+const LEVEL_4_KEYS: &str = "domains response_rule cancel_on_half_close client_ip_header tls/ciphers tls/groups \
+    access/forward/host access/forward/request_headers cache/key cache/lifetime log/template upstream/accel_redirect \
+    balance/per_datagram balance/failback check/method check/user check/password check/database check/role \
+    check/send_proxy check/tls check/steps";
+/// Those that it added only to a route.
+const LEVEL_4_ROUTE_KEYS: &str =
+    "share_cache forward_body error_page files match/scheme respond/close rewrite/query";
+
+/// Whether version 0.5 enters format level 4 when it stores this spec.
+pub fn needs_level_4(spec: &AppSpec) -> bool {
+    let mut balances = spec.pool.values().flat_map(|pool| &pool.balance).chain([&spec.balance]);
+    let mut checks = spec.pool.values().flat_map(|pool| &pool.check).chain([&spec.check]);
+    let mut jwts = spec.access_tables().filter_map(|(_, access)| access.jwt.as_ref());
+    has_level_4_key(&serde_json::from_slice(&spec.to_stored()).unwrap_or_default())
+        || jwts.any(|jwt| !jwt.other_algorithms.is_empty())
+        || balances.any(|balance| balance.is_failover)
+        || checks.any(|check| check.protocol.is_some())
+        || has_level_4_template(spec)
+}
+
+/// The stored form omits defaults, so a key that is present was set.
+fn has_level_4_key(app: &Value) -> bool {
+    let has_any =
+        |table: &Value, keys: &str| keys.split(' ').any(|key| table.pointer(&format!("/{key}")).is_some());
+    let list = |key| app[key].as_array().into_iter().flatten();
+    let pools = app["pool"].as_object().into_iter().flat_map(|pools| pools.values());
+    let mut tables = list("listen").chain(list("route")).chain(pools).chain([app]);
+    tables.any(|table| has_any(table, LEVEL_4_KEYS))
+        || list("route").any(|route| has_any(route, LEVEL_4_ROUTE_KEYS))
+}
+
+fn has_level_4_template(spec: &AppSpec) -> bool {
+    texts(spec).into_iter().any(|text| {
+        let parts = text.parts();
+        let mut placeholders = parts.iter().filter_map(|part| match part {
+            Part::Placeholder(placeholder) => Some(placeholder),
+            Part::Text(_) | Part::Group(_) => None,
+        });
+        match text.context {
+            Context::RequestHeader => placeholders.any(|one| {
+                one.is_url_text() && *one != Placeholder::Path
+                    || matches!(
+                        one,
+                        Placeholder::Protocol
+                            | Placeholder::Port
+                            | Placeholder::Header(_)
+                            | Placeholder::Cookie(_)
+                    )
+            }),
+            Context::ResponseHeader => parts.iter().any(|part| {
+                !matches!(part, Part::Text(_) | Part::Placeholder(Placeholder::Query | Placeholder::Port))
+            }),
+            Context::Redirect => placeholders.next().is_some() || text.text.contains('#'),
+            Context::Prefix | Context::Replacement => placeholders.next().is_some(),
+            Context::Value | Context::Literal => false,
+        }
+    })
+}
+
+/// Whether version 0.5 enters format level 4 when it stores these settings.
+pub fn acme_needs_level_4(acme: &crate::Acme) -> bool {
+    let crate::Acme { max_orders, order_period, dns_servers, fallback, .. } = crate::Acme::default();
+    *acme != crate::Acme { max_orders, order_period, dns_servers, fallback, ..acme.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Format, parse};
+
+    fn needs(fields: &str) -> bool {
+        let text = format!("[[app]]\nname = 'new'\ntargets = ['a:80']\n{fields}");
+        needs_level_4(&parse(&text, Format::Toml).unwrap()[0])
+    }
+
+    #[test]
+    fn only_the_settings_that_0_5_added_need_level_4() {
+        for fields in [
+            "listen = [80]",
+            "listen = ['https:443']\nlabels.domains = 'a'\ncheck = '/up'\ncache = {}",
+            "listen = ['http:80']\nrequest_headers.set.a = '{path}'\nroute = [{ respond.status = 204 }]",
+        ] {
+            assert!(!needs(fields), "{fields}");
+        }
+        for fields in [
+            "listen = ['http:80']\ncancel_on_half_close = true",
+            "listen = ['http:80']\nrequest_headers.set.a = '{uri}'",
+            "listen = ['http:80']\nresponse_headers.set.a = '{host}'",
+            "listen = ['http:80']\nroute = [{ redirect.path = '/a#b' }]",
+            "listen = ['http:80']\nroute = [{ rewrite.add_prefix = '/{host}' }]",
+            "listen = ['http:80']\nroute = [{ match.path_regex = '/(.*)', response_headers.set.a = '$1' }]",
+            "listen = ['http:80']\nroute = [{ cache.key.cookies = ['a'] }]",
+            "listen = ['http:80']\nroute = [{ error_page = [] }]",
+            "listen = ['https:443']\ntls.groups = ['x25519']",
+            "listen = [5432]\nbalance = 'failover'",
+            "listen = [5432]\ncheck = 'postgres'",
+            "listen = [5432]\ncheck.tls = false",
+            "listen = [5432]\ncheck.steps = [{ expect = 'a' }]",
+            "listen = [5432]\npool.b = { targets = ['b:1'], balance = 'failover' }",
+            "listen = [5432]\npool.b = { targets = ['b:1'], check = 'smtp' }",
+            "listen = ['http:80']\nroute = [{ match.scheme = 'http' }]",
+            "listen = ['udp:514']\nbalance = { policy = 'random', per_datagram = true }",
+            "listen = ['udp:514']\npool.b = { targets = ['b:1'], balance = { policy = 'random', per_datagram = true } }",
+            "listen = ['http:80']\nroute = [{ cache = {}, share_cache = true }]",
+            "listen = ['http:80']\naccess.forward = { targets = ['b:1'], host = 'target' }",
+            "listen = ['http:80']\nroute = [{ access.forward = { targets = ['b:1'], request_headers.set.a = 'b' } }]",
+            "listen = ['http:80']\nroute = [{ access.jwt = { audience = ['a'], jwks = '/keys', algorithms = ['PS256'] } }]",
+            "listen = ['http:80']\ncache.key.headers = ['a']",
+            "listen = ['http:80']\nroute = [{ respond = { status = 403, close = true } }]",
+            "listen = ['http:80']\nroute = [{ files.root = '/srv' }]",
+            "listen = ['http:80']\nroute = [{ rewrite.query.remove = ['a'] }]",
+            "listen = ['http:80']\nupstream.accel_redirect = true",
+            "listen = ['http:80']\nlog.template = '{uri}'",
+        ] {
+            assert!(needs(fields), "{fields}");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Reads [`SyncState`] from the label in which version 0.5 kept it.
+//!
+//! The label of each version has the digest of the spec that sync had sent last. A rollback brings back an older label,
+//! which then differs from that of the last apply. Generations are immutable, so they keep their label.
+
+use std::sync::Arc;
+
+use flotilla_spec::{AppSpec, SYNC_LABEL};
+
+use super::Fleet;
+use crate::{App, Cause, SyncState, fleet::sync::FileDigest, spec_digest};
+
+/// `DIGEST-VERSION` in the spec that sync has sent, and `DIGEST-edited` or `DIGEST-held` in later edits.
+pub(in crate::fleet) const LABEL: &str = "synced-spec";
+
+impl Fleet {
+    /// Keeps the label from making a new version of an unchanged spec, and leaves it out of a changed one.
+    pub fn carry_sync_label(&self, spec: &mut AppSpec) {
+        spec.labels.remove(LABEL);
+        let Ok(app) = self.live_app(&spec.name) else { return };
+        let Some(label) = app.spec.labels.get(LABEL) else { return };
+        spec.labels.insert(LABEL.to_owned(), label.clone());
+        if spec_digest(spec) != spec_digest(&app.spec) {
+            spec.labels.remove(LABEL);
+        }
+    }
+
+    pub(super) fn store_sync_states(&mut self) {
+        for (name, app) in self.apps.clone() {
+            // Sync left no label in a spec that was already applied, so any app may be one of its own. But it gets an
+            // attempt with a spec that has failed for a user.
+            if !app.deleted && (is_synced(&app) || !self.is_reverted(&app)) {
+                let sync =
+                    Some(SyncState { sent: origin(last_applied(&app)), held: self.has_held_label(&app) });
+                self.apps.insert(name, Arc::new(App { sync, ..App::clone(&app) }));
+            }
+        }
+    }
+
+    fn has_held_label(&self, app: &App) -> bool {
+        let (in_effect, sent) = (self.spec_in_effect(app), origin(last_applied(app)));
+        let is_marked = in_effect.labels.get(LABEL).is_some_and(|label| label.ends_with("held"));
+        (is_marked || origin(in_effect) != sent) && FileDigest::of(in_effect) != sent
+    }
+}
+
+fn is_synced(app: &App) -> bool {
+    [LABEL, SYNC_LABEL].iter().any(|key| last_applied(app).labels.contains_key(*key))
+}
+
+fn last_applied(app: &App) -> &AppSpec {
+    app.history.iter().rfind(|entry| entry.cause == Cause::Applied).map_or(&*app.spec, |entry| &*entry.spec)
+}
+
+/// The spec that sync had sent last when `spec` was applied.
+fn origin(spec: &AppSpec) -> FileDigest {
+    let labelled =
+        spec.labels.get(LABEL).and_then(|label| u64::from_str_radix(label.split_once('-')?.0, 16).ok());
+    labelled.map_or_else(|| FileDigest::of(spec), FileDigest)
+}

@@ -1,0 +1,217 @@
+use flotilla_spec::{AppName, AppSpec, Format, parse};
+use prost::Message as _;
+
+use super::*;
+use crate::{
+    ApplyApp, Availability, Balancer, BalancerKind, ClusterId, DeferredBalancer, ListenerHost, NodeId,
+    Outcome, Reservation, Step, Timestamp, Transition, codec, fleet::sync::FileDigest, testing::member,
+};
+
+const OLD: &str = "0.5.0";
+const NEW: &str = "0.6.0";
+const NODE: NodeId = NodeId(1);
+
+struct Log(Fleet);
+
+impl Log {
+    /// A cluster that the first version has created, with one member for each.
+    fn new(versions: &[&str]) -> Self {
+        let mut log = Self(Fleet::default());
+        for (version, number) in versions.iter().zip(1..) {
+            let member = member(&format!("n{number}"), version);
+            log.replay(match number {
+                1 => Change::InitCluster { id: ClusterId("1".to_owned()), name: String::new(), member },
+                _ => Change::AddMember { member },
+            });
+        }
+        log
+    }
+
+    fn upgrade(&mut self, number: u64) {
+        self.replay(Change::UpdateMember {
+            node: NodeId(number),
+            member: member(&format!("n{number}"), NEW),
+        });
+    }
+
+    /// Applies an entry that is in the log already.
+    fn replay(&mut self, change: Change) -> Reply {
+        let reply = self.0.apply(self.0.index + 1, &command(change)).unwrap();
+        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&self.0)).unwrap(), self.0);
+        reply
+    }
+
+    /// Does what the leader does.
+    fn propose(&mut self, change: Change) -> Result<Reply, String> {
+        match self.0.admit(&command(change.clone())).map_err(|error| error.to_string())? {
+            Admission::Propose => {}
+            Admission::ProposeAfter(first) => drop(self.replay(*first)),
+            Admission::Reply(result) => return result.map_err(|rejection| rejection.to_string()),
+        }
+        Ok(self.replay(change))
+    }
+
+    fn coordinate(&mut self, transition: impl FnOnce(AppName, crate::GenerationId) -> Transition) {
+        let app = AppName::parse("web").unwrap();
+        let generation = self.0.apps[&app].wanted;
+        self.replay(Change::Coordinate { term: 0, transition: transition(app, generation) });
+    }
+
+    fn complete(&mut self) {
+        for step in [Step::Shifting { since: Timestamp(1), percent: 100 }, Step::Done] {
+            let (steps, why) = (vec![(NODE, step)], String::new());
+            self.coordinate(|app, generation| Transition::Advance { app, generation, steps, why });
+        }
+        self.coordinate(|app, generation| Transition::Complete { app, generation });
+    }
+
+    fn roll_back(&mut self) {
+        let app = AppName::parse("web").unwrap();
+        self.propose(Change::Rollback { app, to: None, if_version: None, placed: vec![NODE] }).unwrap();
+        self.complete();
+    }
+}
+
+fn command(change: Change) -> Command {
+    Command { request: None, time: Timestamp(1), change }
+}
+
+fn web(fields: &str) -> AppSpec {
+    let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:80']\n{fields}");
+    parse(&text, Format::Toml).unwrap().remove(0)
+}
+
+fn apps(spec: AppSpec) -> Vec<ApplyApp> {
+    vec![ApplyApp { spec, if_version: None, placed: vec![NODE] }]
+}
+
+fn apply(fields: &str) -> Change {
+    Change::ApplyApps { apps: apps(web(fields)) }
+}
+
+/// The spec with `fields` as 0.5 stores it, after sync has sent that with `sent`.
+fn labelled(fields: &str, sent: &str, suffix: &str) -> Change {
+    let (mut spec, digest) = (web(fields), FileDigest::of(&web(sent)).0);
+    spec.labels.insert(SYNC_STATE_LABEL.to_owned(), format!("{digest:016x}-{suffix}"));
+    Change::ApplyApps { apps: apps(spec) }
+}
+
+#[test]
+fn a_new_cluster_is_finalized_and_refuses_nodes_of_the_previous_release() {
+    let join = |version| Change::AddMember { member: member("n9", version) };
+    for (founder, newcomer, is_admitted) in
+        [(NEW, NEW, true), (NEW, OLD, false), (OLD, OLD, true), (OLD, NEW, true), (OLD, "0.4.0", false)]
+    {
+        let mut log = Log::new(&[founder]);
+        assert_eq!(log.0.is_finalized(), founder == NEW);
+        assert_eq!(log.propose(join(newcomer)).is_ok(), is_admitted, "{founder} {newcomer}");
+    }
+}
+
+#[test]
+fn while_versions_are_mixed_applies_and_finalizing_name_the_nodes_to_upgrade() {
+    let mut log = Log::new(&[OLD, OLD, OLD]);
+    log.upgrade(1);
+    let behind = "must wait until all nodes are upgraded: n2 runs 0.5.0, n3 runs 0.5.0";
+    assert_eq!(log.propose(apply("")), Err(format!("an apply {behind}")));
+    assert_eq!(log.propose(Change::Finalize), Err(format!("finalizing the upgrade {behind}")));
+    assert!(log.0.clone().apply(9, &command(Change::Finalize)).is_err());
+    log.upgrade(2);
+    log.propose(Change::SetAvailability { node: NodeId(3), availability: Availability::Left }).unwrap();
+    assert!(!log.0.is_finalized());
+    log.propose(Change::Finalize).unwrap();
+    assert!(log.0.is_finalized() && !log.0.is_readable_by(OLD));
+    assert!(!log.0.is_changed_by(&command(Change::Finalize)));
+}
+
+#[test]
+fn only_an_apply_that_changes_something_finalizes() {
+    let mut log = Log::new(&[OLD]);
+    for fields in ["description = 'one'", "description = 'two'"] {
+        log.replay(apply(fields));
+        log.complete();
+    }
+    log.upgrade(1);
+    log.roll_back();
+    let index = log.0.index;
+    let Ok(Reply::Apps { apps: unchanged }) = log.propose(apply("description = 'one'")) else { panic!() };
+    assert_eq!(unchanged[0].outcome, Outcome::Unchanged);
+    let conflict = vec![ApplyApp { if_version: Some(9), ..apps(web("")).remove(0) }];
+    assert!(log.propose(Change::ApplyApps { apps: conflict }).unwrap_err().contains("version conflict"));
+    let revoke = Change::Trust(TrustChange::RevokeToken { name: "ci".to_owned() });
+    assert!(log.propose(revoke).unwrap_err().ends_with("the upgrade is not finalized"));
+    assert!(log.0.index == index && log.0.is_readable_by(OLD));
+
+    log.propose(Change::By { who: "ann".to_owned(), change: Box::new(apply("")) }).unwrap();
+    assert!(log.0.is_finalized());
+    let audit = Vec::from_iter(log.0.audit.iter().map(|entry| (entry.who.as_str(), entry.what.as_str())));
+    assert_eq!(audit, [("ann", "finalize the upgrade"), ("ann", "apply web")]);
+}
+
+#[test]
+fn a_replay_enters_level_4_where_0_5_did() {
+    let mut log = Log::new(&[OLD]);
+    log.replay(apply(""));
+    assert!(log.0.format_level() == 3 && !log.0.follows(Rule::GrantedPortsLast));
+    log.replay(Change::By { who: "ann".to_owned(), change: Box::new(apply("cancel_on_half_close = true")) });
+    assert!(log.0.format_level() == 4 && log.0.follows(Rule::GrantedPortsLast));
+}
+
+#[test]
+fn a_running_sync_finalizes_nothing_and_keeps_the_rollbacks_of_0_5() {
+    let [good, bad, edit] = ["good", "bad", "edit"].map(|text| format!("description = '{text}'"));
+    for (is_rolled_back, is_edited) in [(false, false), (true, false), (true, true)] {
+        let mut log = Log::new(&[OLD]);
+        for (fields, version) in [(&good, "1"), (&bad, "2")] {
+            log.replay(labelled(fields, fields, version));
+            log.complete();
+        }
+        if is_rolled_back {
+            log.roll_back();
+        }
+        if is_edited {
+            log.replay(labelled(&edit, &bad, "held"));
+            log.complete();
+        }
+        log.upgrade(1);
+        assert_eq!(log.0.finalized().holds(&web(&bad)), is_rolled_back);
+        if !is_rolled_back {
+            let mut spec = web(&bad);
+            log.0.carry_sync_label(&mut spec);
+            log.propose(Change::SyncApps { apps: apps(spec) }).unwrap();
+        }
+        assert!(!log.0.is_finalized());
+        log.propose(Change::Finalize).unwrap();
+        assert_eq!([log.0.holds(&web(&bad)), log.0.holds(&web(&good))], [is_rolled_back, false]);
+        let mut changed = web("description = 'new'");
+        log.0.carry_sync_label(&mut changed);
+        assert!(changed.labels.is_empty());
+    }
+}
+
+#[test]
+fn an_inactive_balancer_and_a_reserved_host_are_stored_in_the_form_of_0_5_until_the_cluster_is_finalized() {
+    for node in [None, Some("n7")] {
+        let mut log = Log::new(&[OLD]);
+        log.upgrade(1);
+        let balancer = Balancer {
+            apps: [].into(),
+            min_interval: Default::default(),
+            kind: BalancerKind::Nginx { node: NODE },
+        };
+        log.0.deferred_balancers.insert("edge".to_owned(), DeferredBalancer::inactive(balancer, node));
+        let has_prefix =
+            |log: &Log| String::from_utf8_lossy(&codec::encode_fleet(&log.0)).contains("inactive:");
+        let (spec, ports) = (web("hosts = ['a.test']"), [("n1".to_owned(), vec![20_000])].into());
+        let hosts = ListenerHost::all_of(&spec).collect();
+        log.0.port_reservations.insert(spec.name.clone(), Reservation { ports, hosts });
+        let nodes = |log: &Log| {
+            let snapshot = codec::fleet::wire::Fleet::decode(&codec::encode_fleet(&log.0)[1..]).unwrap();
+            snapshot.port_reservations[0].nodes.len()
+        };
+        log.upgrade(1);
+        assert!(has_prefix(&log) && nodes(&log) == 2);
+        log.replay(Change::Finalize);
+        assert!(!has_prefix(&log) && nodes(&log) == 1);
+    }
+}

@@ -1,0 +1,60 @@
+//! Earlier encodings of the state.
+
+use super::{Fleet, FormatLevel};
+use crate::{
+    Timestamp,
+    codec::{
+        DecodeError,
+        fleet::wire,
+        restore::wire::{DeferredBalancer, NodePorts, Reservation},
+    },
+};
+
+/// Up to level 4, an inactive balancer waits for a node with this prefix, which no node has.
+const INACTIVE: &str = "inactive:";
+
+/// Rewrites the snapshot of a cluster that is not finalized for the previous release.
+pub(crate) fn write_snapshot(fleet: &Fleet, snapshot: &mut wire::Fleet) {
+    if fleet.is_finalized() {
+        return;
+    }
+    for Reservation { nodes, hosts, .. } in &mut snapshot.port_reservations {
+        let as_node = |json: Vec<u8>| NodePorts {
+            node: String::from_utf8_lossy(&json).into_owned(),
+            ports: Vec::new(),
+        };
+        nodes.extend(hosts.drain(..).map(as_node));
+    }
+    for deferred in &mut snapshot.deferred_balancers {
+        if std::mem::take(&mut deferred.is_inactive) {
+            deferred.node.insert_str(0, INACTIVE);
+        }
+    }
+}
+
+/// Up to level 4, a reserved host is a node without ports, whose name is the JSON.
+pub(crate) fn read_reservation(Reservation { nodes, hosts, .. }: &mut Reservation) {
+    let is_host = |entry: &mut NodePorts| entry.ports.is_empty() && entry.node.starts_with('{');
+    hosts.extend(nodes.extract_if(.., is_host).map(|entry| entry.node.into_bytes()));
+}
+
+pub(crate) fn read_deferred(deferred: &mut DeferredBalancer) {
+    if let Some(node) = deferred.node.strip_prefix(INACTIVE) {
+        (deferred.node, deferred.is_inactive) = (node.to_owned(), true);
+    }
+}
+
+pub(crate) fn check_level(level: u32) -> Result<(), DecodeError> {
+    match level > FormatLevel::NEWEST as u32 {
+        true => Err(DecodeError::Newer { what: format!("format level {level}") }),
+        false => Ok(()),
+    }
+}
+
+/// A snapshot of 0.1 has no clock, but its events are dated by the same one.
+pub(crate) fn complete_snapshot(fleet: &mut Fleet) {
+    if fleet.time == Timestamp(0) {
+        let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();
+        fleet.time = fleet.latest_timestamp().max(events);
+    }
+}
