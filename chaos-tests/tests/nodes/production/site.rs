@@ -6,7 +6,6 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use flotilla_chaos_tests::{filters, network, peers, process::Cli};
