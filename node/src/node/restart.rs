@@ -231,7 +231,7 @@ impl Node {
         let cluster = ClusterId(format!("{:032x}", rand::random::<u128>()));
         let (address, store) = (&config.cluster_advertise, disk::store_options(&config));
         let recovered =
-            Store::recover_at(&config.data_dir, store, cluster, address, old.now(), clock::now()).await;
+            Store::recover(&config.data_dir, store, cluster, address, old.now(), clock::now()).await;
         // Whether or not the recovery took effect, this leaves a complete store.
         Store::finish_recovery(&config.data_dir).context("failed to finish the recovery")?;
         match Store::open(&config.data_dir, disk::store_options(&config)).await {

@@ -44,19 +44,10 @@ impl Store {
     /// Performs disaster recovery: makes the node with the Raft store in `dir` the first member of a new cluster, which
     /// starts from the state in that store. The store must be closed, and is closed again on return. `address` is where
     /// other nodes reach this one.
+    ///
+    /// The recovery is dated no earlier than `wall_time`, because `time`, on the cluster's clock, lacks the time for which
+    /// this node was down.
     pub async fn recover(
-        dir: &Path,
-        options: StoreOptions,
-        cluster: ClusterId,
-        address: &str,
-        time: Timestamp,
-    ) -> Result<Identity, OpenError> {
-        Self::recover_at(dir, options, cluster, address, time, Timestamp(0)).await
-    }
-
-    /// Like [`Self::recover`], but dates the recovery no earlier than `wall_time`. `time`, on the cluster's clock, lacks
-    /// the time for which this node was down.
-    pub async fn recover_at(
         dir: &Path,
         options: StoreOptions,
         cluster: ClusterId,

@@ -186,7 +186,7 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     close(opened).await;
 
     let (new, address) = (ClusterId("new".to_owned()), "127.0.0.1:7400");
-    let recovered = Store::recover_at(
+    let recovered = Store::recover(
         dir.path(),
         StoreOptions::default(),
         new.clone(),

@@ -18,7 +18,7 @@ use prost::Message;
 use super::super::sync_dir;
 use crate::{Fleet, codec::records::Records};
 
-/// Up to this many certificates stay in the state file, where version 0.4 finds them. It takes more from its store.
+/// Up to this many certificates stay in the state file, which saves a second sync.
 const INLINE_CERTIFICATES_MAX: usize = 256;
 /// A small journal may grow by this much beyond twice its first size.
 const SLACK_BYTES: u64 = 4 << 20;

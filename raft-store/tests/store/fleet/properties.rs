@@ -10,7 +10,7 @@ use flotilla_spec::AppName;
 use imbl::OrdMap;
 use proptest::{collection::vec, prelude::*, strategy::ValueTree as _};
 
-use super::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet};
+use super::arbitrary::{Intent, arbitrary_command, arbitrary_intent, build_fleet};
 
 type Key = (NodeId, AppName, GenerationId);
 
@@ -131,6 +131,40 @@ proptest! {
             let change = intent.adapt(&first);
             let command = Command { request: None, time: Timestamp(index * 10), change };
             let _result = step(&mut first, &mut second, index, &command)?;
+        }
+    }
+
+    /// Commands enter the log as on a leader, in a cluster that the previous release has created.
+    #[test]
+    fn only_the_command_or_an_apply_that_changes_something_finalizes_an_upgrade(
+        old in vec(arbitrary_intent(), 1..20),
+        new in vec(arbitrary_intent(), 1..60),
+    ) {
+        let command = |fleet: &Fleet, change| Command { request: None, time: fleet.time, change };
+        let in_previous_release = |intent: &&Intent| !matches!(intent.change, Change::SyncApps { .. });
+        let mut first = build_fleet(&Vec::from_iter(old.iter().filter(in_previous_release).cloned()));
+        for (node, member) in first.members.clone() {
+            let member = Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..Member::clone(&member) };
+            let _result = first.apply(first.index + 1, &command(&first, Change::UpdateMember { node, member }));
+        }
+        prop_assume!(!first.members.is_empty());
+        let mut second = first.clone();
+        for intent in &new {
+            let (before, proposed) = (first.clone(), command(&first, intent.adapt(&first)));
+            let entries = match first.admit(&proposed) {
+                Ok(Admission::Propose) => vec![proposed.clone()],
+                Ok(Admission::ProposeAfter(finalize)) => vec![command(&first, *finalize), proposed.clone()],
+                Ok(Admission::Reply(_)) | Err(_) => Vec::new(),
+            };
+            for entry in entries {
+                let index = first.index + 1;
+                let _result = step(&mut first, &mut second, index, &entry)?;
+            }
+            prop_assert_eq!(&codec::decode_fleet(&codec::encode_fleet(&first)).unwrap(), &first);
+            let has_applied = proposed.change.applied_apps().is_some() && first.apps != before.finalized().apps;
+            let may_finalize = before.outdated_members().is_empty() && (has_applied || proposed.change == Change::Finalize);
+            prop_assert_eq!(first.is_finalized(), before.is_finalized() || may_finalize, "after {:?}", proposed);
+            prop_assert!(first.is_finalized() || first.apps.values().all(|app| app.sync.is_none()));
         }
     }
 
