@@ -15,6 +15,7 @@ use std::{
 
 use flotilla_api::{
     CHANGED_KEY, CLUSTER_KEY, Token,
+    state::ClusterHealth,
     v1::{
         ClusterStatusReply, ClusterStatusRequest, ListNodesRequest, RequestId,
         certificates_client::CertificatesClient, cluster_client::ClusterClient, fleet_client::FleetClient,
@@ -46,7 +47,7 @@ pub(crate) mod key;
 pub(crate) mod store;
 
 use diagnose::WrongService;
-use dial::{Dialer, SLOW_HANDSHAKE, Scope};
+use dial::{Dialer, Scope, SlowHandshake};
 
 /// Address of the local node, used when neither `--addr` nor a CLI context (saved cluster connection) is set.
 pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
@@ -118,10 +119,15 @@ struct Node {
     authenticated_channel: Mutex<Option<Channel>>,
 }
 
+struct ConnectError {
+    reason: String,
+    is_slow_handshake: bool,
+}
+
 /// Why a node is currently unable to handle a request.
 enum Unavailable {
-    /// The CLI failed to connect to the node, so the request was never sent. Holds the reason.
-    ConnectFailed(String),
+    /// The CLI failed to connect to the node, so the request was never sent.
+    ConnectFailed(ConnectError),
     /// The CLI's gRPC request was sent and its outcome is unknown, or the node returned a retryable error.
     Transient(Status),
     /// The node that the CLI contacted is not a member of any cluster.
@@ -235,7 +241,7 @@ impl Client {
         };
         // The health is unknown to a node whose leader does not respond to it.
         self.prefer(ask, |reply, first| {
-            reply.leader != 0 && reply.health != "unknown" && reply.id == first.id
+            reply.leader != 0 && reply.health() != ClusterHealth::Unknown && reply.id == first.id
         })
         .await
     }
@@ -376,7 +382,7 @@ impl Client {
         let handshake = self.handshake_timeout(Instant::now() + self.timeout);
         let opened = with_erased_call(&call, async |call| {
             match self.nodes[node].send(ATTEMPT_TIMEOUT, handshake, call).await {
-                Err(reason) => Err(Status::unavailable(format!("{address}: {reason}"))),
+                Err(error) => Err(Status::unavailable(format!("{address}: {}", error.reason))),
                 Ok(result) => result,
             }
         })
@@ -434,7 +440,7 @@ impl Client {
             else {
                 return Ok(Ok(()));
             };
-            if matches!(&error, Unavailable::ConnectFailed(reason) if reason == SLOW_HANDSHAKE) {
+            if matches!(&error, Unavailable::ConnectFailed(error) if error.is_slow_handshake) {
                 slow.push((offset, index));
             }
             // The next call must not wait for it again, even if this one fails.
@@ -498,7 +504,7 @@ impl Node {
     }
 
     /// Returns the connection to the node, connecting first if necessary. `handshake` is the TLS handshake timeout.
-    async fn channel(&self, handshake: Duration) -> Result<Channel, String> {
+    async fn channel(&self, handshake: Duration) -> Result<Channel, ConnectError> {
         let authenticated = self.authenticated_channel().clone();
         match authenticated {
             Some(channel) => Ok(channel),
@@ -517,7 +523,7 @@ impl Node {
         limit: Duration,
         handshake: Duration,
         call: &ErasedCall<'_>,
-    ) -> Result<Result<(), Status>, String> {
+    ) -> Result<Result<(), Status>, ConnectError> {
         let result = attempt(limit, call, self.channel(handshake).await?).await;
         // The node does not process unauthenticated requests, so a retry is safe.
         let Some(status) = result.as_ref().err().filter(|status| status.code() == Code::Unauthenticated)
@@ -568,9 +574,12 @@ impl Node {
         Ok(self.dialer.with_certificate_for(&self.address))
     }
 
-    async fn connect(&self, dialer: &Dialer, handshake: Duration) -> Result<Channel, String> {
+    async fn connect(&self, dialer: &Dialer, handshake: Duration) -> Result<Channel, ConnectError> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address))
-            .map_err(|_| "invalid address: expected `host:port`".to_owned())?
+            .map_err(|_| ConnectError {
+                reason: "invalid address: expected `host:port`".to_owned(),
+                is_slow_handshake: false,
+            })?
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
             .keep_alive_while_idle(true);
@@ -584,7 +593,7 @@ impl Node {
 impl Unavailable {
     fn reason(&self) -> &str {
         match self {
-            Self::ConnectFailed(reason) => reason,
+            Self::ConnectFailed(error) => &error.reason,
             Self::Transient(status) | Self::NoCluster(status) => status.message(),
             Self::WrongService(service) => service.description(),
         }
@@ -661,7 +670,7 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
     let addresses: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
     let timed_out = errors.iter().any(|(_, error)| match error {
         Unavailable::Transient(status) => status.code() == Code::DeadlineExceeded,
-        Unavailable::ConnectFailed(reason) => reason == SLOW_HANDSHAKE,
+        Unavailable::ConnectFailed(error) => error.is_slow_handshake,
         Unavailable::NoCluster(_) | Unavailable::WrongService(_) => false,
     });
     let problem = if timed_out { "no response from" } else { "failed to connect to" };
@@ -692,12 +701,15 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
 
 /// Returns the innermost cause of an error. For example, "connection refused" is wrapped in four layers
 /// that only say "transport error".
-fn root_cause(err: &tonic::transport::Error) -> String {
+fn root_cause(err: &tonic::transport::Error) -> ConnectError {
     let mut cause: &dyn std::error::Error = err;
     while let Some(source) = cause.source() {
         cause = source;
     }
     let text = cause.to_string();
     // An error of the OS is capitalised, and its "(os error 111)" suffix is of no use to users.
-    text.split_once(" (os error").map_or_else(|| text.clone(), |(message, _)| message.to_lowercase())
+    let reason =
+        text.split_once(" (os error").map_or_else(|| text.clone(), |(message, _)| message.to_lowercase());
+    let inner = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    ConnectError { reason, is_slow_handshake: inner.is_some_and(|inner| inner.is::<SlowHandshake>()) }
 }

@@ -8,9 +8,12 @@ use std::{
 };
 
 use clap::Subcommand;
-use flotilla_api::v1::{
-    AddDomainsRequest, Domain, GetDomainRequest, ListDomainsRequest, RemoveDomainsRequest,
-    RetryDomainsRequest, domains_client::DomainsClient,
+use flotilla_api::{
+    state::DomainState,
+    v1::{
+        AddDomainsRequest, Domain, GetDomainRequest, ListDomainsRequest, RemoveDomainsRequest,
+        RetryDomainsRequest, domains_client::DomainsClient,
+    },
 };
 use flotilla_spec::parse_domain;
 use serde_json::json;
@@ -262,19 +265,16 @@ async fn all_of(client: &Client, app: &str, yes: bool, globals: &GlobalArgs) -> 
 async fn wait_until_active(client: &Client, all: &mut [Domain], globals: &GlobalArgs) -> Result<(), Failure> {
     let (deadline, mut shown) = (Instant::now() + globals.rollout_timeout(), String::new());
     loop {
-        let pending = all.iter().filter(|domain| domain.state != "active").count();
-        let mut batch =
-            Vec::from_iter(all.iter_mut().filter(|domain| domain.state != "active").take(BATCH_SIZE));
+        let pending = all.iter().filter(|domain| domain.state() != DomainState::Active).count();
+        let mut batch = Vec::from_iter(
+            all.iter_mut().filter(|domain| domain.state() != DomainState::Active).take(BATCH_SIZE),
+        );
         let Some(first) = batch.first() else { return Ok(()) };
         let others = if pending > 1 { format!(" (and {} more)", pending - 1) } else { String::new() };
-        let line = printable(&format!(
-            "{} is {}{others}: {}",
-            first.host,
-            render::state_text(&first.state),
-            first.reason
-        ));
+        let line =
+            printable(&format!("{} is {}{others}: {}", first.host, render::state_text(first), first.reason));
         if Instant::now() >= deadline {
-            let exit = if first.state == "failing" { Exit::Failed } else { Exit::InProgress };
+            let exit = if first.state() == DomainState::Failing { Exit::Failed } else { Exit::InProgress };
             return Err(Failure::new(exit, line)
                 .help("the fleet keeps trying; `flotilla domain list` shows the states"));
         }

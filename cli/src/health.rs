@@ -2,6 +2,7 @@
 
 use flotilla_api::{
     health::Severity,
+    state::{AppHealthState, AppState, FleetState, NodeHealthState, NodeState},
     v1::{
         App, AppHealth, HealthProblem, HealthReply, HealthRequest, Node, NodeHealth,
         fleet_health_client::FleetHealthClient,
@@ -65,56 +66,66 @@ pub(crate) fn render_problems<'a>(
 
 /// Formats a cluster's health state for the terminal: green if healthy, yellow if degraded, and otherwise red.
 pub(crate) fn render_state(state: &str, style: Style) -> String {
-    match state {
-        "healthy" => style.green(state),
-        "degraded" => style.yellow(state),
-        _ => style.red(state),
+    match FleetState::parse(state) {
+        Some(FleetState::Healthy) => style.green(state),
+        Some(FleetState::Degraded) => style.yellow(state),
+        Some(FleetState::Critical | FleetState::Unknown) | None => style.red(state),
     }
 }
 
 /// Returns an app's state for a CLI table: its health, preceded by the state of its rollout if that has not completed.
 pub(crate) fn app_state(app: &App) -> String {
-    let health = match &app.health {
-        Some(health) => match health.state.as_str() {
-            "paused" | "maintenance" if health.nodes_serving == 0 => "down",
-            "healthy" | "paused" | "maintenance" => "serving",
-            other => other,
+    use AppHealthState::{Degraded, Deleting, Down, Healthy, Maintenance, Paused, Pending, Unknown};
+    let (health, text) = match &app.health {
+        Some(health) => match health.state() {
+            Some(Paused | Maintenance) if health.nodes_serving == 0 => (Some(Down), Down.name()),
+            Some(Healthy | Paused | Maintenance) => (Some(Healthy), AppState::Serving.name()),
+            other @ (Some(Degraded | Down | Unknown | Pending | Deleting) | None) => (other, &*health.state),
         },
-        None if app.unreported => "unknown",
+        None if app.unreported => (Some(Unknown), Unknown.name()),
         None => return app.state.clone(),
     };
-    match (app.state.as_str(), health) {
-        ("serving" | "degraded" | "down", _) => health.to_owned(),
-        (rollout, "serving" | "pending" | "deleting") | (rollout @ "failed", "down") => rollout.to_owned(),
-        (rollout, _) => format!("{rollout}, {health}"),
+    match (app.state(), health) {
+        (Some(AppState::Serving | AppState::Degraded | AppState::Down), _) => text.to_owned(),
+        (_, Some(Healthy | Pending | Deleting)) | (Some(AppState::Failed), Some(Down)) => app.state.clone(),
+        (_, Some(Degraded | Down | Unknown | Paused | Maintenance) | None) => {
+            format!("{}, {text}", app.state)
+        }
     }
 }
 
 /// Returns the number of nodes that are known to serve an app; `None` if that is unknown because no leader has status
 /// reports from the app's nodes.
 pub(crate) fn nodes_serving(app: &App) -> Option<u32> {
-    let is_unknown = app.unreported || app.health.as_ref().is_some_and(|health| health.state == "unknown");
+    let is_unknown =
+        app.unreported || app.health.as_ref().is_some_and(|health| health.state() == AppHealthState::Unknown);
     (!is_unknown).then(|| app.health.as_ref().map_or(app.nodes_serving, |health| health.nodes_serving))
 }
 
 /// Returns a node's state for a CLI table. Its drain phase is shown only while it sends status reports to the leader.
 pub(crate) fn node_state(node: &Node) -> &str {
-    let health = node.health.as_ref().map_or("", |health| health.state.as_str());
-    match (node.state.as_str(), health, &node.drain) {
-        (_, "unknown", _) => "unknown",
-        ("unreachable", "drained", _) => "drained, not running",
-        ("ready", "degraded", _) => "degraded",
-        // The first word is the state in `flotilla status`. Scripts written for earlier versions match the second.
-        ("unreachable", "stopped", _) => "stopped (unreachable)",
-        ("unreachable", _, _) => "down (unreachable)",
-        (state, _, None) => state,
-        (_, _, Some(drain)) => &drain.phase,
+    match (node.state(), node.health.as_ref().and_then(NodeHealth::state)) {
+        (_, Some(NodeHealthState::Unknown)) => "unknown",
+        // The first word is the state in `flotilla status`, and the second is `Node.state`.
+        (_, Some(NodeHealthState::Stopped)) if is_unreachable(node) => "stopped (unreachable)",
+        _ if is_unreachable(node) => "down (unreachable)",
+        (Some(NodeState::Unreachable), _) => "drained, not running",
+        (Some(NodeState::Ready), Some(NodeHealthState::Degraded)) => "degraded",
+        _ => node.drain.as_ref().map_or(&node.state, |drain| &drain.phase),
     }
+}
+
+/// Whether a node is known to be unreachable, and not because it was drained and stopped.
+pub(crate) fn is_unreachable(node: &Node) -> bool {
+    let health = node.health.as_ref().and_then(NodeHealth::state);
+    node.state() == NodeState::Unreachable
+        && !matches!(health, Some(NodeHealthState::Unknown | NodeHealthState::Drained))
 }
 
 /// Formats a measurement from a node's last status report to the leader, or a dash if that report is stale.
 pub(crate) fn if_current(node: &Node, value: String) -> String {
-    let is_stale = node.report_age_ms.is_none() || matches!(node.state.as_str(), "unreachable" | "unknown");
+    let is_stale = node.report_age_ms.is_none()
+        || matches!(node.state(), Some(NodeState::Unreachable | NodeState::Unknown));
     if is_stale { "-".to_owned() } else { value }
 }
 

@@ -2,6 +2,7 @@
 
 use flotilla_api::{
     WARNING_KEY,
+    state::RolloutState,
     sync::Sender,
     v1::{
         AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
@@ -311,18 +312,18 @@ async fn partition_by_serving<'a>(
     let (mut serving, mut rolling_out) = (Vec::new(), Vec::new());
     for app in apps {
         let is_serving = app.outcome() == Outcome::Unchanged
-            && rollout_state(client, app).await.as_deref() == Some("completed");
+            && rollout_state(client, app).await == RolloutState::Completed;
         if is_serving { serving.push(app) } else { rolling_out.push(app) }
     }
     (serving, rolling_out)
 }
 
-async fn rollout_state(client: &Client, app: &AppChanged) -> Option<String> {
+async fn rollout_state(client: &Client, app: &AppChanged) -> Option<RolloutState> {
     let request = WatchRolloutRequest { app: app.app.clone(), generation: app.generation };
     let opened =
         client.open_stream(async |channel| fleet(channel).watch_rollout(request.clone()).await).await;
     let rollout = opened.ok()?.stream.message().await.ok()??;
-    Some(rollout.state)
+    rollout.state()
 }
 
 pub(crate) fn applied_json(apps: &[AppChanged], rollouts: &[Rollout]) -> Value {

@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{
-    App, AppChanged, DeleteAppRequest, ListAppsRequest, ListNodesRequest, Node, NodeGeneration,
+use flotilla_api::{
+    state::{AppState, Desired, NodeState},
+    v1::{App, AppChanged, DeleteAppRequest, ListAppsRequest, ListNodesRequest, Node, NodeGeneration},
 };
 use tokio::time::{Instant, sleep};
 
@@ -182,7 +183,7 @@ enum DeleteState {
 }
 
 fn delete_state(listed: &App, deleted: &AppChanged) -> DeleteState {
-    if listed.state == "deleting" {
+    if listed.state() == AppState::Deleting {
         DeleteState::Deleting
     } else if listed.wanted > deleted.generation {
         DeleteState::Recreated
@@ -205,20 +206,19 @@ struct RemainingNodes {
 impl RemainingNodes {
     fn new(generations: &[NodeGeneration], nodes: &[Node]) -> Self {
         let gets_no_changes = |node: &Node| {
-            matches!(node.state.as_str(), "unreachable" | "disk fails")
-                || node
-                    .health
-                    .as_ref()
-                    .is_some_and(|health| health.reason == flotilla_api::health::UNREACHABLE_REASON)
+            matches!(node.state(), Some(NodeState::Unreachable | NodeState::DiskFails))
+                || node.health.as_ref().is_some_and(|health| health.is_unreachable)
         };
         let is_down = |name: &str| nodes.iter().any(|node| node.name == name && gets_no_changes(node));
         let mut remaining = Self::default();
         for generation in generations {
             let node = generation.node.clone();
-            match generation.desired.as_str() {
+            match generation.desired() {
                 _ if is_down(&node) => remaining.down.insert(node),
-                "remove" => remaining.closing.insert(node),
-                _ => remaining.draining.insert(node),
+                Some(Desired::Remove) => remaining.closing.insert(node),
+                Some(Desired::Prepare | Desired::Serve | Desired::Drain) | None => {
+                    remaining.draining.insert(node)
+                }
             };
         }
         remaining.closing.retain(|node| !remaining.draining.contains(node));

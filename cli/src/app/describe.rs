@@ -1,7 +1,10 @@
 //! `flotilla app describe`: shows one app and its state on each node.
 
-use flotilla_api::v1::{
-    App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout, TargetStatus,
+use flotilla_api::{
+    state::{InstanceState, ProbeState, Readiness, Resolution, RolloutState},
+    v1::{
+        App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout, TargetStatus,
+    },
 };
 
 use super::{describe, failed_apply, history, suspension};
@@ -97,8 +100,10 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
             ));
         }
         // Explain why the newest version is not the one that is serving.
-        Some(Rollout { to_version, state, reason, .. })
-            if !reason.is_empty() && state != "completed" && app.failed_apply.is_none() =>
+        Some(rollout @ Rollout { to_version, state, reason, .. })
+            if !reason.is_empty()
+                && rollout.state() != RolloutState::Completed
+                && app.failed_apply.is_none() =>
         {
             parts.push(format!("{} version {to_version} {state}: {reason}\n", style.yellow("!")));
         }
@@ -170,7 +175,7 @@ fn render_nodes(description: &AppDescription, style: Style, format: Format) -> S
     let AppDescription { app, nodes, history, .. } = description;
     let unhealthy = app.as_ref().and_then(|app| app.health.as_ref()).map_or(&[][..], |health| &health.nodes);
     let node_state = |node: &NodeGeneration| match unhealthy.iter().find(|health| health.node == node.node) {
-        Some(health) if node.readiness == "serving" => state(&health.state),
+        Some(health) if node.readiness() == Readiness::Serving => state(&health.state),
         Some(_) | None => state(&node.readiness),
     };
     let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 1 };
@@ -183,7 +188,7 @@ fn render_nodes(description: &AppDescription, style: Style, format: Format) -> S
             node_state(node),
             text(digest_cell(node)),
             text(node.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")),
-            text(if node.readiness == "unknown" { "-".to_owned() } else { node.pins.to_string() }),
+            text(if node.readiness() == Readiness::Unknown { "-".to_owned() } else { node.pins.to_string() }),
             text(targets_cell(node)),
             text(probes_cell(node)),
             text(node.generation.to_string()),
@@ -196,7 +201,7 @@ fn render_nodes(description: &AppDescription, style: Style, format: Format) -> S
     let has_detail = |node: &NodeGeneration| {
         !node.detail.is_empty() || node.targets.iter().any(|one| !one.detail.is_empty())
     };
-    for health in unhealthy.iter().filter(|health| health.state != "pending") {
+    for health in unhealthy.iter().filter(|health| health.state() != InstanceState::Pending) {
         if !nodes.iter().any(|node| node.node == health.node && has_detail(node)) {
             rendered += &format!("{} {}: {}\n", style.yellow("!"), health.node, printable(&health.reason));
         }
@@ -231,10 +236,10 @@ fn render_nodes(description: &AppDescription, style: Style, format: Format) -> S
 /// node is marked ✓ if the two match, otherwise ✗.
 fn digest_cell(node: &NodeGeneration) -> String {
     let short = node.digest.get(..12).unwrap_or(&node.digest);
-    match (short.is_empty(), node.digest_matches, node.readiness.as_str()) {
+    match (short.is_empty(), node.digest_matches, node.readiness()) {
         (true, _, _) => "-".to_owned(),
         (false, true, _) => format!("✓ {short}"),
-        (false, false, "ready" | "serving") => format!("✗ {short}"),
+        (false, false, Some(Readiness::Ready | Readiness::Serving)) => format!("✗ {short}"),
         (false, false, _) => short.to_owned(),
     }
 }
@@ -244,7 +249,7 @@ fn probes_cell(node: &NodeGeneration) -> String {
     if node.probes.is_empty() {
         return "-".to_owned();
     }
-    let passing = node.probes.iter().filter(|probe| probe.state == "passing").count();
+    let passing = node.probes.iter().filter(|probe| probe.state() == ProbeState::Passing).count();
     format!("{passing}/{} pass", node.probes.len())
 }
 
@@ -255,7 +260,7 @@ fn targets_cell(node: &NodeGeneration) -> String {
         return "-".to_owned();
     }
     let sum = |count: fn(&TargetStatus) -> u32| node.targets.iter().map(count).sum::<u32>();
-    let unresolved = node.targets.iter().filter(|target| target.resolution != "resolved").count();
+    let unresolved = node.targets.iter().filter(|target| target.resolution() != Resolution::Resolved).count();
     let up = format!(
         "{}/{} up",
         sum(|target| target.available.min(target.endpoints.saturating_sub(target.ejected + target.failing))),

@@ -1,7 +1,10 @@
 //! `flotilla app get`: prints app specs in a form that can be applied again.
 
 use anyhow::Context as _;
-use flotilla_api::v1::{App, AppDescription, ListAppsRequest};
+use flotilla_api::{
+    state::AppState,
+    v1::{App, AppDescription, ListAppsRequest},
+};
 use flotilla_spec::{AppSpec, file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -61,7 +64,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 /// Prints the specs of all apps, sorted by name. An app that is deleted in the meantime is skipped.
 async fn print_all(client: &Client, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    let not_deleting = listed.apps.iter().filter(|app| app.state != "deleting");
+    let not_deleting = listed.apps.iter().filter(|app| app.state() != AppState::Deleting);
     let described =
         stream::iter(not_deleting.map(|app| describe(client, &app.name))).buffered(CONCURRENT_REQUESTS_MAX);
     let parse_spec = async |described: Result<AppDescription, Failure>| match described {

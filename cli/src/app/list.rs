@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_api::{
     health::list_names,
+    state::InstanceState,
     v1::{App, ListAppsReply, ListAppsRequest},
 };
 use serde_json::json;
@@ -77,7 +78,7 @@ async fn fetch(client: &Client) -> Result<ListAppsReply, Failure> {
 fn unknown_nodes_note(apps: &[App]) -> Option<String> {
     let nodes = apps.iter().filter_map(|app| app.health.as_ref()).flat_map(|health| &health.nodes);
     let unknown: BTreeSet<_> =
-        nodes.filter(|node| node.state == "unknown").map(|node| node.node.clone()).collect();
+        nodes.filter(|node| node.state() == InstanceState::Unknown).map(|node| node.node.clone()).collect();
     let names = Vec::from_iter(unknown);
     (!names.is_empty())
         .then(|| format!("no current report from {}: see `flotilla status`", list_names("node", &names)))

@@ -1,6 +1,7 @@
 //! `flotilla app plan`: shows what an apply would change, and on which nodes and ports.
 
 use flotilla_api::{
+    state::ChangeClass,
     sync::Sender,
     v1::{AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, app_changed::Outcome},
 };
@@ -200,20 +201,19 @@ fn render_nodes(plan: &AppPlan) -> Vec<String> {
     groups.into_iter().map(line).collect()
 }
 
-/// Describes in words how applying an app spec affects a node, given the codes that the API returns to `flotilla app
-/// plan`. For example, `C3+C4` means that one port is bound, and another is drained and closed.
-fn describe_class(class: &str) -> String {
-    let describe_one = |class: &str| match class {
-        "C0" => "update in place, no connections close",
-        "C2" => "change socket options, no connections close",
-        "C5" => "bind the new address, then drain and close the old one",
-        "C3" => "bind a port",
-        "C4" => "drain and close a port",
-        "new" => "add the app",
-        "leave" => "remove the app",
-        _ => "update the app",
-    };
-    class.split('+').map(describe_one).collect::<Vec<_>>().join(", ")
+/// Describes in words how applying an app spec affects a node.
+fn describe_class(class: &str) -> &'static str {
+    match ChangeClass::parse(class) {
+        Some(ChangeClass::InPlace) => "update in place, no connections close",
+        Some(ChangeClass::Socket) => "change socket options, no connections close",
+        Some(ChangeClass::Address) => "bind the new address, then drain and close the old one",
+        Some(ChangeClass::OpenPorts) => "bind a port",
+        Some(ChangeClass::ClosePorts) => "drain and close a port",
+        Some(ChangeClass::New) => "add the app",
+        Some(ChangeClass::Leave) => "remove the app",
+        Some(ChangeClass::MovePorts) => "bind a port, drain and close a port",
+        None => "update the app",
+    }
 }
 
 fn has_changes(plan: &AppPlan) -> bool {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use flotilla_api::{
+    state::AppState,
     sync::Sender,
     v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest},
 };
@@ -92,8 +93,9 @@ pub(super) async fn plan(
 ) -> Result<PrunePlan, Failure> {
     let desired: BTreeSet<&str> = specs.apps.iter().map(|spec| spec.name.as_str()).collect();
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    let should_delete =
-        |app: &App| !app.is_out_of_scope && app.state != "deleting" && !desired.contains(app.name.as_str());
+    let should_delete = |app: &App| {
+        !app.is_out_of_scope && app.state() != AppState::Deleting && !desired.contains(app.name.as_str())
+    };
     let to_delete: Vec<App> = listed.apps.into_iter().filter(should_delete).collect();
     let reply = plan::fetch(client, changes, specs, Sender::User).await.map_err(|failure| {
         match to_delete.as_slice() {

@@ -1,6 +1,9 @@
 //! `flotilla app rollback`: rolls an app back to an earlier version.
 
-use flotilla_api::v1::{AppDescription, RollbackAppRequest};
+use flotilla_api::{
+    state::RolloutState,
+    v1::{AppDescription, RollbackAppRequest},
+};
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -80,7 +83,12 @@ fn check(args: &Args, description: &AppDescription) -> Result<(), Failure> {
     let message = match args.to {
         Some(to) if history.iter().any(|entry| entry.version == to) => return Ok(()),
         Some(to) => format!("app {app} has no version {to}"),
-        None if earlier.any(|entry| matches!(&*entry.outcome, "completed" | "superseded")) => return Ok(()),
+        None if earlier.any(|entry| {
+            matches!(entry.outcome(), Some(RolloutState::Completed | RolloutState::Superseded))
+        }) =>
+        {
+            return Ok(());
+        }
         None => format!("app {app} has no earlier version that completed its rollout"),
     };
     Err(Failure::new(Exit::NotFound, message).code("E0303"))

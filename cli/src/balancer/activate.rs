@@ -1,6 +1,6 @@
 //! `flotilla balancer activate`: takes over a load balancer that was restored from another cluster's backup.
 
-use flotilla_api::v1::PutBalancerRequest;
+use flotilla_api::{state::BalancerState, v1::PutBalancerRequest};
 use serde_json::json;
 
 use super::list::fetch_balancer;
@@ -25,7 +25,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(Args { name }: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let status = fetch_balancer(&client, &name).await?;
-    let changed = status.state == "inactive";
+    let changed = status.state() == BalancerState::Inactive;
     if changed {
         let request = PutBalancerRequest {
             request: Some(client.request_id()),

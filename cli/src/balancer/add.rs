@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use flotilla_api::v1::{Balancer, BalancerStatus, PutBalancerRequest, balancer};
+use flotilla_api::{
+    state::BalancerState,
+    v1::{Balancer, BalancerStatus, PutBalancerRequest, balancer},
+};
 use tokio::time::{Instant, sleep};
 
 use super::list::fetch_balancer;
@@ -183,7 +186,9 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
         .write(globals.request_timeout(), async |channel| fleet(channel).put_balancer(request.clone()).await)
         .await?;
     let status = wait_for_first_sync(&client, &balancer.name).await;
-    let reason = status.filter(|status| status.state == "failing").map(|status| status.problems.join("; "));
+    let reason = status
+        .filter(|status| status.state() == BalancerState::Failing)
+        .map(|status| status.problems.join("; "));
     globals.output.emit_change(
         client.has_changed(),
         "BalancerAdded",
@@ -207,7 +212,9 @@ async fn wait_for_first_sync(client: &Client, name: &str) -> Option<BalancerStat
     let deadline = Instant::now() + FIRST_SYNC_TIMEOUT;
     loop {
         let status = fetch_balancer(client, name).await.ok()?;
-        if !matches!(status.state.as_str(), "unknown" | "failing") || Instant::now() >= deadline {
+        if !matches!(status.state(), Some(BalancerState::Unknown | BalancerState::Failing))
+            || Instant::now() >= deadline
+        {
             return Some(status);
         }
         sleep(POLL_INTERVAL).await;

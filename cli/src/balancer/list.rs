@@ -1,6 +1,9 @@
 //! `flotilla balancer list` lists the external load balancers and whether they are in sync.
 
-use flotilla_api::v1::{BalancerServer, BalancerStatus, ListBalancersRequest, balancer::Kind};
+use flotilla_api::{
+    state::{BalancerState, DesiredServerState, ObservedServerState},
+    v1::{BalancerServer, BalancerStatus, ListBalancersRequest, balancer::Kind},
+};
 use serde_json::json;
 
 use crate::{
@@ -72,7 +75,8 @@ fn render(balancers: &[BalancerStatus], output: &Output) -> String {
     let row = |status: &BalancerStatus| {
         let balancer = status.balancer.clone().unwrap_or_default();
         let apps = if balancer.apps.is_empty() { "all".to_owned() } else { balancer.apps.join(",") };
-        let ready_count = status.servers.iter().filter(|server| server.seen == "ready").count();
+        let ready_count =
+            status.servers.iter().filter(|server| server.seen() == ObservedServerState::Ready).count();
         let servers = match status.clients.len() {
             0 => format!("{ready_count}/{}", status.servers.len()),
             clients => format!("{ready_count}/{} ({clients} connected)", status.servers.len()),
@@ -103,10 +107,10 @@ pub(super) fn problems(status: &BalancerStatus) -> Vec<String> {
     let reported =
         status.problems.iter().map(|problem| problem.split_whitespace().collect::<Vec<_>>().join(" "));
     let reported: Vec<String> = reported.collect();
-    match status.state.as_str() {
+    match status.state() {
         _ if !reported.is_empty() => reported,
-        "waiting" => vec!["no client has connected yet".to_owned()],
-        "drifting" => {
+        Some(BalancerState::Waiting) => vec!["no client has connected yet".to_owned()],
+        Some(BalancerState::Drifting) => {
             let drifting = status.servers.iter().filter(|server| !is_in_desired_state(server));
             drifting
                 .map(|entry| {
@@ -119,11 +123,13 @@ pub(super) fn problems(status: &BalancerStatus) -> Vec<String> {
 }
 
 fn is_in_desired_state(server: &BalancerServer) -> bool {
-    let observed = server.seen.as_str();
-    match server.wanted.as_str() {
-        "ready" => matches!(observed, "ready" | "failing"),
-        "drain" | "down" => matches!(observed, "drain" | "maint" | "absent"),
-        _ => true,
+    use ObservedServerState::{Absent, Drain, Failing, Maint, Ready};
+    match server.wanted() {
+        Some(DesiredServerState::Ready) => matches!(server.seen(), Some(Ready | Failing)),
+        Some(DesiredServerState::Drain | DesiredServerState::Down) => {
+            matches!(server.seen(), Some(Drain | Maint | Absent))
+        }
+        Some(DesiredServerState::Unknown) | None => true,
     }
 }
 

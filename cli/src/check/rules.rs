@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
+    state::{AppHealthState, HealthSource, NodeHealthState, SubjectType, TargetState},
     v1::{Finding, HealthProblem, NodeSurvey, Target, TargetSetting},
 };
 
@@ -48,7 +49,7 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
 /// so that it is reported only once.
 fn is_reported_for_fleet(finding: &Finding, problems: &[HealthProblem]) -> bool {
     let is_same = |problem: &HealthProblem| {
-        problem.subject_type == "certificate"
+        problem.subject_type() == SubjectType::Certificate
             && finding.message.starts_with(&format!("certificate {} ", problem.subject))
     };
     finding.code == CERTIFICATE_EXPIRY && problems.iter().any(is_same)
@@ -58,7 +59,12 @@ fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
     let mut checks: Vec<Check> = snapshot.health.problems.iter().filter_map(check_node_problem).collect();
     let is_known_to_be_off = |survey: &&NodeSurvey| {
         let node = snapshot.health.nodes.iter().find(|node| node.name == survey.node);
-        node.is_some_and(|node| matches!(node.state.as_str(), "down" | "stopped" | "drained"))
+        node.is_some_and(|node| {
+            matches!(
+                node.state(),
+                Some(NodeHealthState::Down | NodeHealthState::Stopped | NodeHealthState::Drained)
+            )
+        })
     };
     checks.extend(
         snapshot.surveys.iter().filter(|survey| !is_known_to_be_off(survey)).filter_map(check_responded),
@@ -167,7 +173,7 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
     if snapshot.is_local {
         return checks;
     }
-    if snapshot.health.source == "local" {
+    if snapshot.health.source() == HealthSource::Local {
         let message = "the health of apps and targets is unknown without a leader";
         checks.push(Check::warning("W0721", message, "flotilla cluster status"));
         return checks;
@@ -175,11 +181,18 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
     let problems: Vec<Check> = snapshot.health.problems.iter().filter_map(check_traffic_problem).collect();
     let has = |code| problems.iter().any(|check| check.code == code);
     let apps = &snapshot.health.apps;
-    if !has("W0713") && apps.iter().all(|app| !matches!(app.state.as_str(), "down" | "degraded")) {
+    if !has("W0713")
+        && apps
+            .iter()
+            .all(|app| !matches!(app.state(), Some(AppHealthState::Down | AppHealthState::Degraded)))
+    {
         checks.push(Check::pass(format!("{} in the desired state", plural(apps.len(), "app"))));
     }
     if !has("W0712")
-        && snapshot.targets.iter().all(|target| !matches!(target.state.as_str(), "down" | "partly up"))
+        && snapshot
+            .targets
+            .iter()
+            .all(|target| !matches!(target.state(), Some(TargetState::Down | TargetState::PartlyUp)))
     {
         let is_partial = snapshot.targets.iter().any(|target| !target.unknown_nodes.is_empty());
         let nodes = if is_partial { "that reports" } else { "that needs them" };
@@ -195,7 +208,7 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
 /// skipped, because each node's diagnostics report them.
 fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
     let message = printable(&problem.message);
-    match problem.known_kind()? {
+    match problem.kind()? {
         ProblemKind::NodeDown | ProblemKind::NodeStopped | ProblemKind::NodeUnreachable => {
             Some(Check::problem("W0720", message, &problem.hint))
         }
@@ -211,7 +224,7 @@ fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
 fn check_traffic_problem(problem: &HealthProblem) -> Option<Check> {
     let severity = problem.known_severity();
     let is_critical = severity == Severity::Critical;
-    let (code, fails) = match problem.known_kind()? {
+    let (code, fails) = match problem.kind()? {
         ProblemKind::TargetDown | ProblemKind::NodeConnectivity => ("W0712", true),
         ProblemKind::DiscoveryError => ("W0712", false),
         ProblemKind::AppDown | ProblemKind::AppDegraded => ("W0713", true),

@@ -40,8 +40,6 @@ use super::store::{self, Context, Contexts};
 /// Timeout for DNS resolution and the TCP handshake when connecting to a node. It can be short, because the node's
 /// kernel completes the handshake even if the node is busy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Error message for a node that accepts the TCP connection but does not complete a handshake in time.
-pub(super) const SLOW_HANDSHAKE: &str = "the handshake timed out";
 /// How often the local socket is looked up, because a reload replaces it.
 const SOCKET_ATTEMPTS: usize = 3;
 /// The packages create this for the user that they run the node as.
@@ -277,8 +275,20 @@ fn unverified_error(context: &str, tls_error: Option<&io::Error>) -> io::Error {
     })
 }
 
+/// A node has accepted the TCP connection, but has not completed a handshake in time.
+#[derive(Debug)]
+pub(super) struct SlowHandshake;
+
+impl std::fmt::Display for SlowHandshake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the handshake timed out")
+    }
+}
+
+impl std::error::Error for SlowHandshake {}
+
 fn slow_handshake() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, SLOW_HANDSHAKE)
+    io::Error::new(io::ErrorKind::TimedOut, SlowHandshake)
 }
 
 fn is_outside_validity_period(err: &io::Error) -> bool {

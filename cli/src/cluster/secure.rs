@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use flotilla_api::v1::{SecureReply, SecureRequest, secure_request::Step};
+use flotilla_api::{
+    state::TrustState,
+    v1::{SecureReply, SecureRequest, secure_request::Step},
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -40,14 +43,16 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
-    match (client.cluster_status().await?.trust.as_str(), args.undo) {
-        (trust @ "open", true) | (trust @ "closed", false) => return report(globals, trust, false),
+    match (client.cluster_status().await?.trust(), args.undo) {
+        (Some(trust @ TrustState::Open), true) | (Some(trust @ TrustState::Closed), false) => {
+            return report(globals, trust, false);
+        }
         (_, _) => {}
     }
     if args.undo {
         let reply = send_step(&client, globals, Step::Reopen, Vec::new()).await?;
         Contexts::load().remove_cluster(&reply.cluster_id)?;
-        return report(globals, "open", true);
+        return report(globals, TrustState::Open, true);
     }
     let key = UserKey::generate()?;
     let begin_reply = send_step(&client, globals, Step::Begin, key.public_key_der()).await?;
@@ -68,7 +73,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let context_name = save_context(true)?;
     globals.output.note(format!("Your certificate is saved as context {context_name}"));
     if args.prepare {
-        return report(globals, "securing", true);
+        return report(globals, TrustState::Securing, true);
     }
     // A new client picks up the certificate, which is needed because the cluster requires mTLS after the last step.
     let client = globals.client();
@@ -79,7 +84,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         if waiting.is_empty() {
             save_context(false)?;
             recovery_key::ensure_or_postpone(&begin_reply.cluster_name, globals, &globals.client()).await;
-            return report(globals, "closed", true);
+            return report(globals, TrustState::Closed, true);
         }
         if Instant::now() > deadline {
             return Err(Failure::new(
@@ -110,16 +115,16 @@ async fn send_step(
         .await
 }
 
-fn report(globals: &GlobalArgs, trust: &str, is_changed: bool) -> Result<Exit, Failure> {
+fn report(globals: &GlobalArgs, trust: TrustState, is_changed: bool) -> Result<Exit, Failure> {
     globals.output.emit_change(
         is_changed,
         "ClusterSecured",
-        || json!({ "trust": trust }),
+        || json!({ "trust": trust.name() }),
         |style| {
             let message = match trust {
-                "closed" => "the cluster is secured (mTLS)",
-                "securing" => "every node gets a certificate, but mTLS is not required yet",
-                _ => "the cluster stays insecure",
+                TrustState::Closed => "the cluster is secured (mTLS)",
+                TrustState::Securing => "every node gets a certificate, but mTLS is not required yet",
+                TrustState::Open => "the cluster stays insecure",
             };
             format!("{} {message}", style.green("✓"))
         },

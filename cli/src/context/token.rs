@@ -2,6 +2,7 @@
 
 use flotilla_api::{
     Token,
+    state::TrustState,
     v1::{ClusterStatusRequest, WhoAmIRequest},
 };
 
@@ -50,7 +51,7 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
         // If the user has no certificate and needs one, this call makes the token's the user's context.
         let call = async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await;
         let is_insecure = match globals.client().read(call).await {
-            Ok(status) => status.trust != "closed",
+            Ok(status) => status.trust() != TrustState::Closed,
             // The saved certificate may be the reason.
             Err(_) if has_context_for(&globals) => false,
             Err(failure) => return Err(failure),

@@ -1,8 +1,11 @@
 //! Bootstraps a cluster from the nodes of `flotilla dev`.
 
-use flotilla_api::v1::{
-    ClusterStatusReply, ClusterStatusRequest, InitRequest, InviteRequest, JoinRequest, PutUserRequest,
-    RemoveUserRequest, User,
+use flotilla_api::{
+    state::NodeState,
+    v1::{
+        ClusterStatusReply, ClusterStatusRequest, InitRequest, InviteRequest, JoinRequest, PutUserRequest,
+        RemoveUserRequest, User,
+    },
 };
 use tokio::time::{Instant, sleep};
 
@@ -109,6 +112,6 @@ async fn ensure_member(
 
 /// Whether the cluster has a leader, all nodes are ready, and every voter is alive. At most five nodes are voters.
 fn is_complete(status: &ClusterStatusReply, nodes: usize) -> bool {
-    let ready = status.nodes.iter().filter(|node| node.state == "ready").count();
+    let ready = status.nodes.iter().filter(|node| node.state() == NodeState::Ready).count();
     status.leader != 0 && ready >= nodes && status.voters_live == status.voters
 }

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{AppChange, ApplyAppsRequest, ListPortsRequest};
+use flotilla_api::{
+    state::{Desired, RolloutState},
+    v1::{AppChange, ApplyAppsRequest, ListPortsRequest},
+};
 use flotilla_node::proxy::upstream::one_shot;
 use flotilla_spec::Format;
 use http_body_util::{Empty, Full};
@@ -76,7 +79,7 @@ async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
     for app in reply.apps {
         let rollout_ref = RolloutRef { app: app.app, generation: app.generation };
         let rollout = follow::wait_until_finished(client, &rollout_ref, deadline).await?;
-        if rollout.state != "completed" {
+        if rollout.state() != RolloutState::Completed {
             return Err(startup_failure(&format!("the demo app failed to roll out: {}", rollout.reason)));
         }
     }
@@ -166,7 +169,7 @@ async fn wait_until_serving(client: &Client, layout: &Layout) -> Result<Vec<Sock
     let mut addresses: Vec<SocketAddr> = reply
         .ports
         .iter()
-        .filter(|port| port.desired == "serve")
+        .filter(|port| port.desired() == Desired::Serve)
         .filter_map(|port| Some(SocketAddr::new(ip_of(&port.node)?, u16::try_from(port.port).ok()?)))
         .collect();
     addresses.sort();

@@ -1,6 +1,9 @@
 //! Renders domains. Performs no I/O.
 
-use flotilla_api::v1::{DnsRecord, Domain, DomainSummary};
+use flotilla_api::{
+    state::DomainState,
+    v1::{DnsRecord, Domain, DomainSummary},
+};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
@@ -14,8 +17,8 @@ use crate::{
 /// A change of more domains only counts them.
 const LISTED_MAX: usize = 10;
 
-pub(super) fn state_text(state: &str) -> &str {
-    if state == "waiting_for_dns" { "waiting for DNS" } else { state }
+pub(super) fn state_text(domain: &Domain) -> &str {
+    if domain.state() == DomainState::WaitingForDns { "waiting for DNS" } else { &domain.state }
 }
 
 pub(super) fn to_json(domain: &Domain) -> Value {
@@ -50,8 +53,8 @@ pub(super) fn table(style: Style, has_headers: bool, all: &[Domain]) -> String {
 
 pub(super) fn describe(domain: &Domain) -> String {
     let zone = TimeZone::system();
-    let next = match domain.state.as_str() {
-        "waiting_for_dns" => "next check",
+    let next = match domain.state() {
+        Some(DomainState::WaitingForDns) => "next check",
         _ if domain.reason.is_empty() => "renewal",
         _ => "next try",
     };
@@ -60,7 +63,7 @@ pub(super) fn describe(domain: &Domain) -> String {
         ("domain", domain.host.clone()),
         ("app", domain.app.clone()),
         ("added", time(domain.added_ms, &zone) + origin),
-        ("state", state_text(&domain.state).to_owned()),
+        ("state", state_text(domain).to_owned()),
         ("reason", or_dash(&domain.reason)),
     ];
     let mut previous = None;

@@ -1,6 +1,9 @@
 //! `flotilla node describe`: shows one node and the ports that apps have on it.
 
-use flotilla_api::v1::{HealthProblem, ListPortsRequest, Node, PortAssignment};
+use flotilla_api::{
+    health::ProblemKind,
+    v1::{HealthProblem, ListPortsRequest, Node, PortAssignment},
+};
 use serde_json::json;
 
 use super::list;
@@ -33,7 +36,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let mut ports = client.read(call).await?.ports;
     ports.retain(|port| port.node == node.name);
     let mut problems = health::fetch(&client).await?.problems;
-    problems.retain(|problem| problem.nodes.contains(&node.name) || problem.kind == "no_leader");
+    problems.retain(|problem| problem.nodes.contains(&node.name) || problem.kind() == ProblemKind::NoLeader);
     // The hint of a node's own problem is this command.
     problems
         .iter_mut()

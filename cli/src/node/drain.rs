@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use flotilla_api::v1::{Drain, Node, SetNodeRequest, set_node_request::Action};
+use flotilla_api::{
+    state::DrainPhase,
+    v1::{Drain, Node, SetNodeRequest, set_node_request::Action},
+};
 use tokio::time::{Instant, sleep};
 
 use super::change_state;
@@ -97,7 +100,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::Failed, format!("the drain of {} was cancelled", node.name)));
     };
     let took = clock_time(started.elapsed());
-    if drain.phase == "empty" || args.force {
+    if drain.phase() == DrainPhase::Empty || args.force {
         let unserved = match last_of.is_empty() {
             true => String::new(),
             false => format!(", and no node serves {}", format_app_names(&last_of)),

@@ -1,6 +1,9 @@
 //! `flotilla rollout list`: lists rollouts and their state.
 
-use flotilla_api::v1::{ListRolloutsRequest, Rollout};
+use flotilla_api::{
+    state::StepState,
+    v1::{ListRolloutsRequest, Rollout},
+};
 use jiff::tz::TimeZone;
 use serde_json::json;
 
@@ -51,7 +54,7 @@ fn render(rollouts: &[Rollout], output: &Output, zone: &TimeZone) -> String {
     const COLUMNS: [&str; 6] = ["APP", "VERSIONS", "STATE", "NODES", "STARTED", "REASON"];
     let row = |rollout: &Rollout| {
         let rollout = &crate::follow::for_display(rollout);
-        let done = rollout.steps.iter().filter(|step| step.step == "done").count();
+        let done = rollout.steps.iter().filter(|step| step.step() == StepState::Done).count();
         let explanation = match (rollout.reason.as_str(), rollout.waiting.as_slice()) {
             ("", [first, rest @ ..]) if !rest.is_empty() => format!("{first} (+{} more)", rest.len()),
             ("", waiting) => waiting.concat(),

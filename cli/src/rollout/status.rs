@@ -1,6 +1,6 @@
 //! `flotilla rollout status`: shows the progress of rollouts and what they are waiting for.
 
-use flotilla_api::v1::Rollout;
+use flotilla_api::{state::RolloutState, v1::Rollout};
 use serde_json::json;
 
 use super::list::fetch_rollouts;
@@ -31,7 +31,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let all = fetch_rollouts(&client, args.app.as_deref()).await?;
     let selected: Vec<Rollout> = match args.app {
         Some(_) => all.into_iter().max_by_key(|rollout| rollout.to).into_iter().collect(),
-        None => all.into_iter().filter(|rollout| !rollout.finished || rollout.state == "paused").collect(),
+        None => all
+            .into_iter()
+            .filter(|rollout| !rollout.finished || rollout.state() == RolloutState::Paused)
+            .collect(),
     };
     if selected.is_empty() {
         globals.output.note("no rollout is in progress; `flotilla rollout list` shows the most recent ones");

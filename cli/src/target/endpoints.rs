@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use flotilla_api::v1::{EndpointHealth, NodeSurvey, SurveyRequest};
+use flotilla_api::{
+    state::{EndpointState, TargetState},
+    v1::{EndpointHealth, NodeSurvey, SurveyRequest},
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -48,11 +51,11 @@ fn group(surveys: &[NodeSurvey]) -> Endpoints<'_> {
 /// Combines the health states that the nodes report for an upstream endpoint: `up` on all of them, `partly up` on some,
 /// or else the first node's state.
 fn overall_state<'a>(nodes: &[(&str, &'a EndpointHealth)]) -> &'a str {
-    let states = || nodes.iter().map(|(_, health)| health.state.as_str());
-    match states().find(|state| *state != "up") {
-        None => "up",
-        Some(_) if states().any(|state| state == "up") => "partly up",
-        Some(state) => state,
+    let is_up = |(_, health): &(&str, &EndpointHealth)| health.state() == EndpointState::Up;
+    match nodes.iter().find(|node| !is_up(node)) {
+        None => TargetState::Up.name(),
+        Some(_) if nodes.iter().any(is_up) => TargetState::PartlyUp.name(),
+        Some((_, health)) => &health.state,
     }
 }
 
@@ -72,7 +75,12 @@ fn to_json(surveys: &[NodeSurvey]) -> Value {
 fn render(surveys: &[NodeSurvey], output: &Output) -> String {
     const COLUMNS: [&str; 6] = ["APP", "TARGET", "ENDPOINT", "STATE", "NODES", "REASON"];
     let row = |([app, target, address], nodes): ([&str; 3], Vec<(&str, &EndpointHealth)>)| {
-        let up = nodes.iter().filter(|(_, health)| matches!(&*health.state, "up" | "terminating")).count();
+        let up = nodes
+            .iter()
+            .filter(|(_, health)| {
+                matches!(health.state(), Some(EndpointState::Up | EndpointState::Terminating))
+            })
+            .count();
         let reason = nodes.iter().map(|(_, health)| &*health.detail).find(|detail| !detail.is_empty());
         vec![
             text(app),

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-use flotilla_api::v1::{ListTargetsReply, ListTargetsRequest, Target, TargetSetting};
+use flotilla_api::{
+    state::TargetState,
+    v1::{ListTargetsReply, ListTargetsRequest, Target, TargetSetting},
+};
 use serde_json::json;
 
 use super::endpoints;
@@ -82,7 +85,7 @@ fn render(reply: &ListTargetsReply, output: &Output) -> String {
     let columns = output.headers.then_some(&COLUMNS[..]);
     let mut rendered = table::render(output.stdout, columns, reply.targets.iter().map(row).collect());
     let mut shown = BTreeSet::new();
-    for target in reply.targets.iter().filter(|target| target.state != "drained") {
+    for target in reply.targets.iter().filter(|target| target.state() != TargetState::Drained) {
         for node in target.nodes.iter().filter(|node| !node.detail.is_empty()) {
             // Several apps may share the target.
             if !shown.insert((&target.target, &node.node, &node.detail)) {

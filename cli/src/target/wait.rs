@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_api::v1::{
-    GetTargetActivityRequest, ListTargetsRequest, TargetActivity, TargetActivityOnNode,
-    targets_client::TargetsClient,
+use flotilla_api::{
+    state::EndpointState,
+    v1::{
+        GetTargetActivityRequest, ListTargetsRequest, TargetActivity, TargetActivityOnNode,
+        targets_client::TargetsClient,
+    },
 };
 use tokio::time::{Instant, sleep};
 
@@ -93,7 +96,8 @@ impl<'a> Wait<'a> {
         let mut members = BTreeSet::new();
         for one in listed.targets.iter().filter(|one| one.weight > 0) {
             let resolved = surveys.iter().flat_map(|survey| &survey.endpoints);
-            let in_use = resolved.filter(|health| health.target == one.target && health.state != "drained");
+            let in_use = resolved
+                .filter(|health| health.target == one.target && health.state() != EndpointState::Drained);
             for name in in_use.map(|health| &health.address).chain(is_in_spec.then_some(&one.target)) {
                 members.extend(one.pools.iter().map(|pool| (pool, name)));
             }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flotilla_api::{
     health::ProblemKind,
+    state::LimitScope,
     v1::{Limit, ListLimitsReply},
 };
 use serde_json::json;
@@ -27,7 +28,7 @@ pub(super) type LimitSample = (ListLimitsReply, Instant);
 
 /// Returns why the fleet-wide limits are not enforced exactly, if they are not.
 pub(super) async fn inexactness(client: &Client, reply: &ListLimitsReply) -> Option<String> {
-    reply.limits.iter().find(|limit| limit.scope == "fleet")?;
+    reply.limits.iter().find(|limit| limit.scope() == LimitScope::Fleet)?;
     // Only a leader knows the fleet's health, and there may be none.
     if !reply.unreachable.is_empty() {
         return Some(

@@ -1,6 +1,9 @@
 //! Builds the table rows of `flotilla top`. Performs no I/O.
 
-use flotilla_api::v1::{App, Target};
+use flotilla_api::{
+    state::TargetState,
+    v1::{App, Target},
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -57,11 +60,13 @@ fn app_rows(before: &Sample, now: &Sample) -> Vec<Row> {
     let row = |(name, stats): (String, TrafficStats)| {
         let app = now.apps.iter().find(|app| app.name == name);
         let app_targets: Vec<&Target> = now.targets.iter().filter(|target| target.app == name).collect();
-        let up = app_targets.iter().filter(|target| target.state == "up").count();
+        let up = app_targets.iter().filter(|target| target.state() == TargetState::Up).count();
         let mark = if up < app_targets.len() { " !" } else { "" };
         let targets_up = match app_targets.len() {
             0 => "-".to_owned(),
-            all if app_targets.iter().all(|target| target.state == "unknown") => format!("?/{all}"),
+            all if app_targets.iter().all(|target| target.state() == TargetState::Unknown) => {
+                format!("?/{all}")
+            }
             all => format!("{up}/{all}{mark}"),
         };
         let generation = app.map(|app: &App| app.serving).filter(|serving| *serving > 0);

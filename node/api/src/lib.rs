@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod health;
 pub mod local;
+pub mod state;
 pub mod sync;
 mod token;
 mod unary;

@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
+    state::HealthSource,
     v1::{self, HealthProblem},
 };
 use flotilla_raft_store::{Fleet, NodeId, Timestamp};
@@ -106,7 +107,7 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     problems.extend(input.balancers.iter().map(|balancer| balancer_problem(input, balancer)));
     let expired = ExpiredCertificates::new(input.certificates, fleet.wall_time(input.now));
     v1::HealthReply {
-        source: if observed.is_some() { "leader" } else { "local" }.to_owned(),
+        source: if observed.is_some() { HealthSource::Leader } else { HealthSource::Local }.into(),
         answered_by: fleet.node_name(input.me),
         problems,
         nodes: fleet.current_members().map(|(node, _)| node_health(fleet, observed, node)).collect(),

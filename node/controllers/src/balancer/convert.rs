@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use flotilla_api::v1;
+use flotilla_api::{state, v1};
 use flotilla_raft_store::{Balancer, BalancerKind, DeferredBalancer, Fleet, GenerationId, Haproxy, NodeId};
 use flotilla_spec::{AppName, Protocol, ProxyMode};
 use tokio::time::Instant;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     balancer::{
         desired::{Endpoint, EndpointState, Service},
-        status::{Client, Health, ObservedState, Server, Status, SyncOutcome},
+        status::{Client, Health, Server, Status, SyncOutcome},
     },
     error::{MalformedMessage, required},
 };
@@ -119,7 +119,7 @@ pub fn balancer_status_to_pb(
     servers.sort_by(|one, other| (&one.service, &one.node).cmp(&(&other.service, &other.node)));
     v1::BalancerStatus {
         balancer: Some(balancer_to_pb(name, settings, |node| fleet.node_name(node))),
-        state: health_to_text(status.health).to_owned(),
+        state: balancer_state(status.health).into(),
         problems: status.problems.clone(),
         pushes: status.pushes,
         pushed_age_ms: status.pushed_at.map(age),
@@ -134,7 +134,7 @@ pub fn inactive_status_to_pb(name: &str, inactive: &DeferredBalancer) -> v1::Bal
     let node = inactive.node_name().unwrap_or_default();
     v1::BalancerStatus {
         balancer: Some(balancer_to_pb(name, &inactive.balancer, |_| node.to_owned())),
-        state: "inactive".to_owned(),
+        state: state::BalancerState::Inactive.into(),
         problems: vec![format!(
             "restored from another cluster: run `flotilla balancer activate {name}` to use it"
         )],
@@ -210,34 +210,27 @@ fn server_to_pb(server: &Server) -> v1::BalancerServer {
         node: server.node_name.clone(),
         node_id: server.node.0,
         address: server.address.to_string(),
-        wanted: state_to_text(server.desired).to_owned(),
-        seen: observed_state_to_text(server.observed).to_owned(),
+        wanted: desired_state(server.desired).into(),
+        seen: server.observed.into(),
     }
 }
 
 fn server(server: v1::BalancerServer) -> Result<Server, MalformedMessage> {
     let address = server.address.parse();
+    let unknown = |state: &str| MalformedMessage(format!("unknown state {state}"));
     Ok(Server {
         address: address.map_err(|_| MalformedMessage(format!("{} is not an address", server.address)))?,
         app: optional_app_name(&server.app)?,
         node: NodeId(server.node_id),
+        desired: match server.wanted().ok_or_else(|| unknown(&server.wanted))? {
+            state::DesiredServerState::Ready => EndpointState::Ready,
+            state::DesiredServerState::Drain => EndpointState::Drain,
+            state::DesiredServerState::Down => EndpointState::Down,
+            state::DesiredServerState::Unknown => EndpointState::Unknown,
+        },
+        observed: server.seen().ok_or_else(|| unknown(&server.seen))?,
         node_name: server.node,
         service: server.service,
-        desired: [EndpointState::Ready, EndpointState::Drain, EndpointState::Down, EndpointState::Unknown]
-            .into_iter()
-            .find(|state| state_to_text(*state) == server.wanted)
-            .ok_or_else(|| MalformedMessage(format!("unknown state {}", server.wanted)))?,
-        observed: [
-            ObservedState::Ready,
-            ObservedState::Drain,
-            ObservedState::Maint,
-            ObservedState::Failing,
-            ObservedState::Absent,
-            ObservedState::Unknown,
-        ]
-        .into_iter()
-        .find(|observed| observed_state_to_text(*observed) == server.seen)
-        .ok_or_else(|| MalformedMessage(format!("unknown state {}", server.seen)))?,
     })
 }
 
@@ -273,34 +266,23 @@ fn state(number: i32) -> Result<EndpointState, MalformedMessage> {
     }
 }
 
-pub(super) fn state_to_text(state: EndpointState) -> &'static str {
+pub(super) fn desired_state(state: EndpointState) -> state::DesiredServerState {
     match state {
-        EndpointState::Ready => "ready",
-        EndpointState::Drain => "drain",
-        EndpointState::Down | EndpointState::Silent => "down",
-        EndpointState::Unknown => "unknown",
+        EndpointState::Ready => state::DesiredServerState::Ready,
+        EndpointState::Drain => state::DesiredServerState::Drain,
+        EndpointState::Down | EndpointState::Silent => state::DesiredServerState::Down,
+        EndpointState::Unknown => state::DesiredServerState::Unknown,
     }
 }
 
-fn observed_state_to_text(observed: ObservedState) -> &'static str {
-    match observed {
-        ObservedState::Ready => "ready",
-        ObservedState::Drain => "drain",
-        ObservedState::Maint => "maint",
-        ObservedState::Failing => "failing",
-        ObservedState::Absent => "absent",
-        ObservedState::Unknown => "unknown",
-    }
-}
-
-fn health_to_text(health: Health) -> &'static str {
+fn balancer_state(health: Health) -> state::BalancerState {
     match health {
-        Health::Unknown => "unknown",
-        Health::InSync => "in sync",
-        Health::Drifting => "drifting",
-        Health::Failing => "failing",
-        Health::Waiting => "waiting",
-        Health::Polling => "asks",
+        Health::Unknown => state::BalancerState::Unknown,
+        Health::InSync => state::BalancerState::InSync,
+        Health::Drifting => state::BalancerState::Drifting,
+        Health::Failing => state::BalancerState::Failing,
+        Health::Waiting => state::BalancerState::Waiting,
+        Health::Polling => state::BalancerState::Polling,
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::{
     desired::{EndpointState, Service},
-    status::{Client, Health, ObservedState, Server, SyncOutcome},
+    status::{Client, Health, ObservedServerState, Server, SyncOutcome},
 };
 
 mod admin;
@@ -128,10 +128,10 @@ fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
         }
         for endpoint in &service.endpoints {
             let observed = acked.iter().map(|acked| match acked {
-                None => ObservedState::Unknown,
+                None => ObservedServerState::Unknown,
                 Some(acked) => state_of(acked, endpoint.node),
             });
-            let wanted = Server::new(service, endpoint, ObservedState::Ready);
+            let wanted = Server::new(service, endpoint, ObservedServerState::Ready);
             let mut all: Vec<Server> =
                 observed.map(|observed| Server { observed, ..wanted.clone() }).collect();
             all.sort_by_key(Server::is_in_sync);
@@ -141,12 +141,12 @@ fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     servers
 }
 
-fn state_of(service: &Service, node: NodeId) -> ObservedState {
+fn state_of(service: &Service, node: NodeId) -> ObservedServerState {
     match service.endpoints.iter().find(|endpoint| endpoint.node == node).map(|endpoint| endpoint.state) {
-        Some(EndpointState::Ready) => ObservedState::Ready,
-        Some(EndpointState::Drain) => ObservedState::Drain,
-        Some(EndpointState::Down | EndpointState::Silent) => ObservedState::Maint,
-        Some(EndpointState::Unknown) => ObservedState::Unknown,
-        None => ObservedState::Absent,
+        Some(EndpointState::Ready) => ObservedServerState::Ready,
+        Some(EndpointState::Drain) => ObservedServerState::Drain,
+        Some(EndpointState::Down | EndpointState::Silent) => ObservedServerState::Maint,
+        Some(EndpointState::Unknown) => ObservedServerState::Unknown,
+        None => ObservedServerState::Absent,
     }
 }

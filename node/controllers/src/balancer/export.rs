@@ -14,7 +14,7 @@ use flotilla_spec::ProxyMode;
 use serde_json::{Value, json};
 
 use super::{
-    convert::{protocol_to_text, state_to_text},
+    convert::{desired_state, protocol_to_text},
     desired::{Endpoint, Service},
 };
 
@@ -95,7 +95,7 @@ fn service_to_json(service: &Service) -> Value {
             "address": endpoint.address.ip().to_string(),
             "port": endpoint.address.port(),
             "weight": endpoint.weight,
-            "state": state_to_text(endpoint.state),
+            "state": desired_state(endpoint.state).name(),
             "generation": endpoint.generation.0,
         })
     });

@@ -25,7 +25,7 @@ use tokio::{fs, process::Command, time::Instant};
 use super::{
     desired::{EndpointState, Service},
     export,
-    status::{ObservedState, Server, SyncOutcome},
+    status::{ObservedServerState, Server, SyncOutcome},
 };
 use crate::config::NginxConfig;
 
@@ -63,7 +63,7 @@ pub(crate) async fn reconcile(
         // A new leader lacks reports from some nodes, and the file can only be written as a whole.
         let is_used = |name: &str| loaded.is_none() || used.contains(name);
         return Ok(SyncOutcome {
-            servers: servers(services, is_used, |_| ObservedState::Unknown),
+            servers: servers(services, is_used, |_| ObservedServerState::Unknown),
             ..SyncOutcome::default()
         });
     }
@@ -113,10 +113,10 @@ pub(crate) async fn reconcile(
         *loaded = Some(LoadedConfig { text, effective, workers, used: used.clone() });
     }
     let observed = |state| match state {
-        EndpointState::Ready => ObservedState::Ready,
-        EndpointState::Drain => ObservedState::Drain,
-        EndpointState::Down | EndpointState::Silent => ObservedState::Maint,
-        EndpointState::Unknown => ObservedState::Unknown,
+        EndpointState::Ready => ObservedServerState::Ready,
+        EndpointState::Drain => ObservedServerState::Drain,
+        EndpointState::Down | EndpointState::Silent => ObservedServerState::Maint,
+        EndpointState::Unknown => ObservedServerState::Unknown,
     };
     Ok(SyncOutcome {
         changes,
@@ -163,7 +163,7 @@ fn has_computed_names(dump: &str) -> bool {
 fn servers(
     services: &[Service],
     is_used: impl Fn(&str) -> bool,
-    observed: impl Fn(EndpointState) -> ObservedState,
+    observed: impl Fn(EndpointState) -> ObservedServerState,
 ) -> Vec<Server> {
     let endpoints = |service: &Service| {
         let server = |endpoint| Server::new(service, endpoint, observed(endpoint.state));

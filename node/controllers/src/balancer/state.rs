@@ -16,7 +16,7 @@ use super::{
     leaving::{LeavingNode, truncate_reasons},
     local::LocalReadiness,
     ranking,
-    status::{BalancerStatuses, ObservedState},
+    status::{BalancerStatuses, ObservedServerState},
     sync::LocalSyncer,
 };
 use crate::{
@@ -136,7 +136,7 @@ impl Balancers {
     /// `port`.
     pub fn routes_to(&self, balancer: &str, app: &AppName, port: u16) -> bool {
         let servers = self.statuses.get(balancer).unwrap_or_default().servers;
-        let mut ready = servers.iter().filter(|server| server.observed == ObservedState::Ready);
+        let mut ready = servers.iter().filter(|server| server.observed == ObservedServerState::Ready);
         ready.any(|server| server.app.as_ref().is_none_or(|own| own == app) && server.address.port() == port)
     }
 

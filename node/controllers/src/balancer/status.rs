@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+pub use flotilla_api::state::ObservedServerState;
 use flotilla_raft_store::{Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
@@ -62,20 +63,7 @@ pub struct Server {
     pub node_name: String,
     pub address: SocketAddr,
     pub desired: EndpointState,
-    pub observed: ObservedState,
-}
-
-/// The state of a backend server, as observed in an external load balancer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ObservedState {
-    Ready,
-    Drain,
-    /// The server is administratively disabled (in maintenance) in the load balancer.
-    Maint,
-    /// The server is out of service because the load balancer's own health check fails; it recovers automatically.
-    Failing,
-    Absent,
-    Unknown,
+    pub observed: ObservedServerState,
 }
 
 /// A connected xDS client.
@@ -99,7 +87,7 @@ pub struct SyncOutcome {
 }
 
 impl Server {
-    pub fn new(service: &Service, endpoint: &Endpoint, observed: ObservedState) -> Self {
+    pub fn new(service: &Service, endpoint: &Endpoint, observed: ObservedServerState) -> Self {
         Self {
             service: service.name.clone(),
             app: service.app.clone(),
@@ -115,14 +103,16 @@ impl Server {
     /// cluster.
     pub(crate) fn receives_traffic(&self) -> bool {
         match self.observed {
-            ObservedState::Ready | ObservedState::Failing | ObservedState::Unknown => true,
-            ObservedState::Drain | ObservedState::Maint | ObservedState::Absent => false,
+            ObservedServerState::Ready | ObservedServerState::Failing | ObservedServerState::Unknown => true,
+            ObservedServerState::Drain | ObservedServerState::Maint | ObservedServerState::Absent => false,
         }
     }
 
     pub(crate) fn is_in_sync(&self) -> bool {
         match self.desired {
-            EndpointState::Ready => matches!(self.observed, ObservedState::Ready | ObservedState::Failing),
+            EndpointState::Ready => {
+                matches!(self.observed, ObservedServerState::Ready | ObservedServerState::Failing)
+            }
             EndpointState::Drain | EndpointState::Down | EndpointState::Silent => !self.receives_traffic(),
             EndpointState::Unknown => true,
         }
@@ -135,7 +125,7 @@ pub(crate) fn routes(servers: &[Server]) -> Routes {
     for server in
         servers.iter().filter(|server| server.receives_traffic() || server.desired == EndpointState::Ready)
     {
-        let route = if server.observed == ObservedState::Ready { Route::Up } else { Route::Possible };
+        let route = if server.observed == ObservedServerState::Ready { Route::Up } else { Route::Possible };
         routes.entry(server.service.clone()).or_default().insert(server.node, route);
     }
     routes
@@ -196,7 +186,8 @@ impl BalancerStatuses {
     pub fn names_in_use(&self) -> NamesInUse {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         let names = states.iter().map(|(balancer, status)| {
-            let present = status.servers.iter().filter(|server| server.observed != ObservedState::Absent);
+            let present =
+                status.servers.iter().filter(|server| server.observed != ObservedServerState::Absent);
             (balancer.clone(), present.map(|server| server.service.clone()).collect())
         });
         names.collect()

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_api::health::UNREACHABLE_REASON;
 use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
+    state::NodeHealthState,
     v1::{self, HealthProblem},
 };
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId, VoterPreference};
@@ -15,6 +15,7 @@ use crate::cluster::observed::{ObservedNode, ObservedState};
 const DOWN_REASON: &str = "it does not report to the leader";
 const STOPPED_REASON: &str = "it was shut down without a drain";
 pub(super) const STALLED_REASON: &str = "a worker thread has stalled, and its clients get no response";
+const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";
 const OVERLOADED_REASON: &str = "it is low on memory and rejects new connections";
 
 /// Whether a node is up, judged by the status reports that it sends to the leader.
@@ -49,27 +50,36 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
     let member = fleet.members.get(&node);
     let is_drained = member.is_some_and(|member| member.is_releasing_apps());
     let (state, reason) = match status(fleet, observed, node) {
-        NodeStatus::Unknown(reason) => ("unknown", reason),
-        NodeStatus::Down | NodeStatus::Stopped if is_drained => ("drained", "it is not running"),
-        NodeStatus::Down => ("down", DOWN_REASON),
-        NodeStatus::Stopped => ("stopped", STOPPED_REASON),
-        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
-            ("degraded", &*report.disk.problem)
+        NodeStatus::Unknown(reason) => (NodeHealthState::Unknown, reason),
+        NodeStatus::Down | NodeStatus::Stopped if is_drained => {
+            (NodeHealthState::Drained, "it is not running")
         }
-        NodeStatus::Reporting(report) if report.is_unreachable => ("degraded", UNREACHABLE_REASON),
-        NodeStatus::Reporting(report) if report.load.is_stalled => ("degraded", STALLED_REASON),
-        NodeStatus::Reporting(report) if report.load.overloaded => ("degraded", OVERLOADED_REASON),
+        NodeStatus::Down => (NodeHealthState::Down, DOWN_REASON),
+        NodeStatus::Stopped => (NodeHealthState::Stopped, STOPPED_REASON),
+        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
+            (NodeHealthState::Degraded, &*report.disk.problem)
+        }
+        NodeStatus::Reporting(report) if report.is_unreachable => {
+            (NodeHealthState::Degraded, UNREACHABLE_REASON)
+        }
+        NodeStatus::Reporting(report) if report.load.is_stalled => {
+            (NodeHealthState::Degraded, STALLED_REASON)
+        }
+        NodeStatus::Reporting(report) if report.load.overloaded => {
+            (NodeHealthState::Degraded, OVERLOADED_REASON)
+        }
         NodeStatus::Reporting(_) => match member.map(|member| member.availability) {
-            Some(Availability::Active) => ("healthy", ""),
-            Some(Availability::Cordoned) => ("cordoned", ""),
-            Some(Availability::Draining) if !is_drained => ("draining", ""),
-            Some(Availability::Draining | Availability::Left) | None => ("drained", ""),
+            Some(Availability::Active) => (NodeHealthState::Healthy, ""),
+            Some(Availability::Cordoned) => (NodeHealthState::Cordoned, ""),
+            Some(Availability::Draining) if !is_drained => (NodeHealthState::Draining, ""),
+            Some(Availability::Draining | Availability::Left) | None => (NodeHealthState::Drained, ""),
         },
     };
     let report = observed.and_then(|observed| observed.recent_report(node));
     v1::NodeHealth {
         name: fleet.node_name(node),
-        state: state.to_owned(),
+        state: state.into(),
+        is_unreachable: report.is_some_and(|report| report.is_unreachable),
         reason: reason.to_owned(),
         old_processes: report.map(|report| report.load.old_processes.clone()).unwrap_or_default(),
     }

@@ -8,7 +8,10 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient};
+use flotilla_api::{
+    state::ClusterHealth,
+    v1::{self, fleet_client::FleetClient, peer_client::PeerClient},
+};
 use flotilla_raft_store::{Availability, Fleet, Identity, KeyDigest, NodeId, OpenError, Store};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -248,7 +251,7 @@ pub async fn has_live_cluster(connector: &Connector, identity: &Identity, addres
     statuses
         .into_iter()
         .flatten()
-        .any(|status| status.id == identity.cluster.0 && status.health != "no quorum")
+        .any(|status| status.id == identity.cluster.0 && status.health() != ClusterHealth::NoQuorum)
 }
 
 /// Periodically checks that this node's state is consistent with the cluster's. Stops the node if it was removed from

@@ -2,12 +2,13 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use flotilla_api::v1::{Limit, LimitKey};
+use flotilla_api::{
+    state,
+    v1::{Limit, LimitKey},
+};
 use flotilla_proxy::{LimitKind, LimitUsage, PermitUsage, Proxy};
 use flotilla_spec::LimitScope;
 
-pub(crate) const RATE: &str = "rate";
-const PER_CLIENT: &str = "max_connections_per_ip";
 /// Number of keys, such as client addresses, that the API lists for each rate or concurrency limit, starting with the
 /// most heavily limited.
 const TOP_KEYS: usize = 10;
@@ -40,8 +41,10 @@ fn sum_over_nodes(nodes: &[Limit]) -> Limit {
     Limit {
         allowed: total(|limit| limit.allowed),
         exceeded: total(|limit| limit.exceeded),
-        in_use: match nodes[0].kind.as_str() {
-            PER_CLIENT => top_keys.first().map_or(0, |busiest| busiest.count),
+        in_use: match nodes[0].kind() {
+            Some(state::LimitKind::MaxConnectionsPerIp) => {
+                top_keys.first().map_or(0, |busiest| busiest.count)
+            }
             _ => total(|limit| limit.in_use),
         },
         leased: total(|limit| limit.leased),
@@ -52,14 +55,14 @@ fn sum_over_nodes(nodes: &[Limit]) -> Limit {
 
 fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
     let scope = match scope {
-        LimitScope::Node => "node",
-        LimitScope::Fleet => "fleet",
+        LimitScope::Node => state::LimitScope::Node,
+        LimitScope::Fleet => state::LimitScope::Fleet,
     };
-    let base = |kind: &str, name| Limit {
+    let base = |kind: state::LimitKind, name| Limit {
         app: app.to_string(),
-        kind: kind.to_owned(),
+        kind: kind.into(),
         name,
-        scope: scope.to_owned(),
+        scope: scope.into(),
         limit: limit as u64,
         ..Limit::default()
     };
@@ -75,11 +78,11 @@ fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
             allowed: rate.checked.saturating_sub(rate.exceeded),
             exceeded: rate.exceeded,
             top_keys: rate.top_keys.into_iter().map(|(key, count)| LimitKey { key, count }).collect(),
-            ..base(RATE, rate.name)
+            ..base(state::LimitKind::Rate, rate.name)
         },
-        LimitKind::InFlight(usage) => permits(usage, base("max_in_flight", String::new())),
+        LimitKind::InFlight(usage) => permits(usage, base(state::LimitKind::MaxInFlight, String::new())),
         LimitKind::Target { pool, address, usage } => {
-            permits(usage, base("target_hard", format!("{pool}/{address}")))
+            permits(usage, base(state::LimitKind::TargetHard, format!("{pool}/{address}")))
         }
         LimitKind::PerClient { busiest } => Limit {
             in_use: busiest.first().map_or(0, |(_, count)| *count as u64),
@@ -87,7 +90,7 @@ fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
                 .iter()
                 .map(|(ip, count)| LimitKey { key: ip.to_string(), count: *count as u64 })
                 .collect(),
-            ..base(PER_CLIENT, String::new())
+            ..base(state::LimitKind::MaxConnectionsPerIp, String::new())
         },
         _ => return None,
     })
@@ -100,7 +103,7 @@ mod tests {
     #[test]
     fn the_busiest_client_is_found_across_nodes() {
         let node = |counts: [(&str, u64); 2]| Limit {
-            kind: PER_CLIENT.to_owned(),
+            kind: state::LimitKind::MaxConnectionsPerIp.into(),
             in_use: counts[0].1,
             top_keys: counts.map(|(key, count)| LimitKey { key: key.to_owned(), count }).into(),
             ..Limit::default()

@@ -10,7 +10,7 @@ use super::{Jwt, decode_lenient};
 
 /// Minimum length of the modulus of a configured RSA key (RFC 7518 §3.3). A shorter key is skipped.
 const MODULUS_BYTES_MIN: usize = 2048 / 8;
-pub(super) const NOT_FOR_SIGNATURES: &str = "it is not for signatures";
+
 const UNKNOWN: &str = "its kind, curve or algorithm is unknown, or a required parameter is missing";
 const MALFORMED: &str = "its key material is malformed";
 
@@ -38,7 +38,7 @@ impl Key {
     /// Returns at least one key, or why the JWK is unusable.
     pub(super) fn from_jwk(jwk: &Value, origin: Origin) -> Result<Vec<Key>, &'static str> {
         if !is_for_signatures(jwk, origin) {
-            return Err(NOT_FOR_SIGNATURES);
+            return Err("it is not for signatures");
         }
         let mut keys = match (jwk["kty"].as_str().ok_or(UNKNOWN)?, jwk["crv"].as_str()) {
             ("RSA", _) => rsa(jwk, origin)?,
@@ -80,7 +80,7 @@ impl Key {
 }
 
 /// RFC 7517 §4.2 and §4.3.
-fn is_for_signatures(jwk: &Value, origin: Origin) -> bool {
+pub(super) fn is_for_signatures(jwk: &Value, origin: Origin) -> bool {
     let (usage, operations) = (&jwk["use"], &jwk["key_ops"]);
     let allows = |name: &str| operations.as_array().is_some_and(|all| all.iter().any(|one| one == name));
     match origin {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     Jwt, SignatureError,
-    key::{Key, NOT_FOR_SIGNATURES, Origin},
+    key::{Key, Origin, is_for_signatures},
 };
 
 /// Maximum number of keys that are tried for one token. The key sets of large identity providers have about a dozen.
@@ -18,6 +18,7 @@ pub struct KeySet {
     by_id: BTreeMap<Option<String>, Vec<Key>>,
     /// The keys that were skipped as unusable, each with the reason.
     pub skipped: Vec<String>,
+    faults: Vec<String>,
 }
 
 impl KeySet {
@@ -37,7 +38,7 @@ impl KeySet {
 
     /// Returns the skipped keys, except those for encryption, which many providers publish in the same set.
     pub fn faults(&self) -> impl Iterator<Item = &String> {
-        self.skipped.iter().filter(|reason| !reason.ends_with(NOT_FOR_SIGNATURES))
+        self.faults.iter()
     }
 
     /// Verifies the signature of a token with the keys that have its key ID, or else with those that have none. If the
@@ -61,7 +62,7 @@ impl KeySet {
     /// Returns a set for the `HS` algorithms. It verifies nothing if the secret is empty.
     pub(crate) fn of_secret(secret: &str) -> KeySet {
         let keys = Key::from_secret(secret.as_bytes()).unwrap_or_default();
-        KeySet { by_id: [(None, keys)].into(), skipped: Vec::new() }
+        KeySet { by_id: [(None, keys)].into(), ..KeySet::default() }
     }
 
     /// Counts the keys that are meant for a token's algorithm, and have its key ID if it has one.
@@ -93,7 +94,11 @@ impl KeySet {
                 Ok(keys) => set.by_id.entry(id.map(str::to_owned)).or_default().extend(keys),
                 Err(reason) => {
                     let name = id.map(|id| format!(" `{}`", id.escape_debug())).unwrap_or_default();
-                    set.skipped.push(format!("key {}{name}: {reason}", index + 1));
+                    let skipped = format!("key {}{name}: {reason}", index + 1);
+                    if !has_valid_id || is_for_signatures(jwk, origin) {
+                        set.faults.push(skipped.clone());
+                    }
+                    set.skipped.push(skipped);
                 }
             }
         }

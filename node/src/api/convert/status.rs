@@ -2,8 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_api::v1;
-use flotilla_raft_store::{Availability, Drain, Fleet, Member, NodeId};
+use flotilla_api::{
+    state::{self, ClusterHealth, NodeRole, NodeState, TrustState},
+    v1,
+};
+use flotilla_raft_store::{Availability, Drain, DrainPhase, Fleet, Member, NodeId};
 use openraft::ServerState;
 
 use super::{app_status, count};
@@ -45,13 +48,13 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
             zone: member.zone.clone(),
             cluster_address: member.cluster_address.clone(),
             admin_address: member.admin_address.clone(),
-            role: role(id, leader, &voters).to_owned(),
+            role: role(id, leader, &voters).into(),
             state: node_state(
                 member.availability,
                 is_leader.then_some(live),
                 report.as_ref().and_then(|(_, report)| degraded_state(report)),
             )
-            .to_owned(),
+            .into(),
             disk_trouble: report.as_ref().map(|(_, report)| report.disk.problem.clone()).unwrap_or_default(),
             version: member.binary_version.clone(),
             applied: report
@@ -85,7 +88,14 @@ pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) 
 
 pub(super) fn drain_to_pb(fleet: &Fleet, drain: &Drain, waiting: Option<&Vec<String>>) -> v1::Drain {
     v1::Drain {
-        phase: drain.phase.to_string(),
+        phase: match drain.phase {
+            DrainPhase::LameDuck => state::DrainPhase::LameDuck,
+            DrainPhase::Quiet => state::DrainPhase::Quiet,
+            DrainPhase::Draining => state::DrainPhase::Draining,
+            DrainPhase::Empty => state::DrainPhase::Empty,
+            DrainPhase::Cut => state::DrainPhase::Cut,
+        }
+        .into(),
         over: drain.phase.is_over(),
         since_ms: fleet.wall_time(drain.since).0,
         started_ms: fleet.wall_time(drain.started).0,
@@ -96,20 +106,23 @@ pub(super) fn drain_to_pb(fleet: &Fleet, drain: &Drain, waiting: Option<&Vec<Str
     }
 }
 
-pub(super) fn role(node: NodeId, leader: Option<NodeId>, voters: &BTreeSet<NodeId>) -> &'static str {
+pub(super) fn role(node: NodeId, leader: Option<NodeId>, voters: &BTreeSet<NodeId>) -> NodeRole {
     if leader == Some(node) {
-        "leader"
+        NodeRole::Leader
     } else if voters.contains(&node) {
-        "follower"
+        NodeRole::Follower
     } else {
-        "learner"
+        NodeRole::Learner
     }
 }
 
 /// Returns the state to show instead of `ready` for a node that reports a fault.
-pub(super) fn degraded_state(Report { disk, load, .. }: &Report) -> Option<&'static str> {
-    let states =
-        [(disk.is_unwritable, "disk fails"), (load.is_stalled, "stalled"), (load.overloaded, "overloaded")];
+pub(super) fn degraded_state(Report { disk, load, .. }: &Report) -> Option<NodeState> {
+    let states = [
+        (disk.is_unwritable, NodeState::DiskFails),
+        (load.is_stalled, NodeState::Stalled),
+        (load.overloaded, NodeState::Overloaded),
+    ];
     states.into_iter().find_map(|(applies, state)| applies.then_some(state))
 }
 
@@ -118,15 +131,15 @@ pub(super) fn degraded_state(Report { disk, load, .. }: &Report) -> Option<&'sta
 pub(super) fn node_state(
     availability: Availability,
     live: Option<bool>,
-    degraded: Option<&'static str>,
-) -> &'static str {
+    degraded: Option<NodeState>,
+) -> NodeState {
     match (availability, live) {
-        (Availability::Left, _) => "left",
-        (_, Some(false)) => "unreachable",
-        (Availability::Active, Some(true)) => degraded.unwrap_or("ready"),
-        (Availability::Active, None) => "unknown",
-        (Availability::Cordoned, _) => "cordoned",
-        (Availability::Draining, _) => "draining",
+        (Availability::Left, _) => NodeState::Left,
+        (_, Some(false)) => NodeState::Unreachable,
+        (Availability::Active, Some(true)) => degraded.unwrap_or(NodeState::Ready),
+        (Availability::Active, None) => NodeState::Unknown,
+        (Availability::Cordoned, _) => NodeState::Cordoned,
+        (Availability::Draining, _) => NodeState::Draining,
     }
 }
 
@@ -151,13 +164,13 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
     let alarms = replica.alarms();
     let nodes = nodes_to_pb(control);
     let health = match leader {
-        None => "no quorum",
+        None => ClusterHealth::NoQuorum,
         // The request went to the leader first, which did not respond. This node does not know which voters are live.
-        Some(_) if !is_leader => "unknown",
-        Some(_) if !replica.has_quorum() => "no quorum",
-        Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",
-        Some(_) if nodes.iter().any(|node| node.state == "stalled") => "degraded",
-        Some(_) => "healthy",
+        Some(_) if !is_leader => ClusterHealth::Unknown,
+        Some(_) if !replica.has_quorum() => ClusterHealth::NoQuorum,
+        Some(_) if live < voters.len() || !alarms.is_empty() => ClusterHealth::Degraded,
+        Some(_) if nodes.iter().any(|node| node.state() == NodeState::Stalled) => ClusterHealth::Degraded,
+        Some(_) => ClusterHealth::Healthy,
     };
     let mut troubles = control
         .reports
@@ -178,7 +191,7 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
         voters: count(voters.len()),
         voters_live: count(live),
         tolerates: count(live.saturating_sub(majority)),
-        health: health.to_owned(),
+        health: health.into(),
         nodes,
         answered_by: fleet.node_name(replica.me()),
         now_ms: fleet.wall_time(replica.now()).0,
@@ -186,11 +199,11 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
         troubles,
         alarms,
         trust: match &fleet.trust {
-            None => "open",
-            Some(trust) if trust.is_open => "securing",
-            Some(_) => "closed",
+            None => TrustState::Open,
+            Some(trust) if trust.is_open => TrustState::Securing,
+            Some(_) => TrustState::Closed,
         }
-        .to_owned(),
+        .into(),
     }
 }
 
@@ -201,12 +214,12 @@ mod tests {
     #[test]
     fn an_overloaded_node_is_not_reported_as_ready() {
         for (availability, live, degraded, expected) in [
-            (Availability::Active, Some(true), None, "ready"),
-            (Availability::Active, Some(true), Some("overloaded"), "overloaded"),
-            (Availability::Active, Some(false), Some("overloaded"), "unreachable"),
-            (Availability::Active, None, None, "unknown"),
-            (Availability::Cordoned, Some(true), Some("overloaded"), "cordoned"),
-            (Availability::Draining, Some(true), Some("disk fails"), "draining"),
+            (Availability::Active, Some(true), None, NodeState::Ready),
+            (Availability::Active, Some(true), Some(NodeState::Overloaded), NodeState::Overloaded),
+            (Availability::Active, Some(false), Some(NodeState::Overloaded), NodeState::Unreachable),
+            (Availability::Active, None, None, NodeState::Unknown),
+            (Availability::Cordoned, Some(true), Some(NodeState::Overloaded), NodeState::Cordoned),
+            (Availability::Draining, Some(true), Some(NodeState::DiskFails), NodeState::Draining),
         ] {
             assert_eq!(node_state(availability, live, degraded), expected);
         }

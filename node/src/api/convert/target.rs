@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_api::v1;
+use flotilla_api::{state, v1};
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase};
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, all_targets_of};
 use flotilla_spec::{AppName, AppSpec};
@@ -96,7 +96,7 @@ fn target_to_pb(
         pools: in_spec.iter().map(|(pool, _)| (*pool).to_owned()).collect(),
         weight: weight_override.or(in_spec.first().map(|(_, known)| known.weight)).unwrap_or(0),
         backup: in_spec.iter().any(|(_, known)| known.backup),
-        state: state(app.is_drained(target), &states).to_owned(),
+        state: state(app.is_drained(target), &states).into(),
         setting: setting.map(target_setting_to_pb),
         nodes: reports.into_iter().map(target_on_node_to_pb).collect(),
         unknown_nodes,
@@ -120,7 +120,7 @@ pub(crate) fn endpoints_to_pb(
             for endpoint in &target.endpoints {
                 let address = endpoint.address.to_string();
                 let state = if is_drained(&target.target) || is_drained(&address) {
-                    "drained"
+                    state::EndpointState::Drained
                 } else {
                     endpoint_state(endpoint)
                 };
@@ -128,12 +128,14 @@ pub(crate) fn endpoints_to_pb(
                     app: generation.app.to_string(),
                     target: target.target.to_string(),
                     address,
-                    state: state.to_owned(),
+                    state: state.into(),
                     detail: endpoint.available.and(endpoint.last_error.clone()).unwrap_or_default(),
                 };
                 // A target in several pools may pass only the check of its role, such as primary or replica.
                 let key = (&generation.app, &target.target, &endpoint.address);
-                if matches!(state, "up" | "terminating") || !listed.contains_key(&key) {
+                if matches!(state, state::EndpointState::Up | state::EndpointState::Terminating)
+                    || !listed.contains_key(&key)
+                {
                     listed.insert(key, health);
                 }
             }
@@ -142,14 +144,14 @@ pub(crate) fn endpoints_to_pb(
     listed.into_values().collect()
 }
 
-fn endpoint_state(endpoint: &EndpointStatus) -> &'static str {
+fn endpoint_state(endpoint: &EndpointStatus) -> state::EndpointState {
     match endpoint.available {
-        None => "pending",
-        Some(false) => "down",
-        Some(true) if endpoint.ejected => "ejected",
-        Some(true) if endpoint.is_failing() => "failing",
-        Some(true) if endpoint.is_terminating => "terminating",
-        Some(true) => "up",
+        None => state::EndpointState::Pending,
+        Some(false) => state::EndpointState::Down,
+        Some(true) if endpoint.ejected => state::EndpointState::Ejected,
+        Some(true) if endpoint.is_failing() => state::EndpointState::Failing,
+        Some(true) if endpoint.is_terminating => state::EndpointState::Terminating,
+        Some(true) => state::EndpointState::Up,
     }
 }
 
@@ -162,14 +164,14 @@ pub(crate) fn is_degraded(target: &v1::Target) -> bool {
         .any(|node| node.available < node.endpoints || node.available == 0 || node.ejected + node.failing > 0)
 }
 
-fn state(is_drained: bool, per_node: &[TargetState]) -> &'static str {
+fn state(is_drained: bool, per_node: &[TargetState]) -> state::TargetState {
     let mut known = per_node.iter().filter(|state| **state != TargetState::Pending).peekable();
     match is_drained {
-        true => "drained",
-        false if known.peek().is_none() => "unknown",
-        false if known.clone().all(|state| *state == TargetState::Up) => "up",
-        false if known.all(|state| *state == TargetState::Down) => "down",
-        false => "partly up",
+        true => state::TargetState::Drained,
+        false if known.peek().is_none() => state::TargetState::Unknown,
+        false if known.clone().all(|state| *state == TargetState::Up) => state::TargetState::Up,
+        false if known.all(|state| *state == TargetState::Down) => state::TargetState::Down,
+        false => state::TargetState::PartlyUp,
     }
 }
 

@@ -1,7 +1,10 @@
 //! The `FleetHealth` gRPC service. Only the leader receives the nodes' status reports, so other nodes forward the call
 //! to the leader. A node that cannot reach a leader replies from its local information.
 
-use flotilla_api::v1::{self, fleet_health_client::FleetHealthClient, fleet_health_server::FleetHealth};
+use flotilla_api::{
+    state::{InstanceState, SubjectType},
+    v1::{self, fleet_health_client::FleetHealthClient, fleet_health_server::FleetHealth},
+};
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -50,11 +53,14 @@ impl FleetHealth for Service {
 /// Removes the parts of a fleet health reply that the client did not request.
 fn select(mut health: v1::HealthReply, request: &v1::HealthRequest) -> v1::HealthReply {
     if !request.app.is_empty() {
-        health
-            .problems
-            .retain(|problem| problem.subject_type == "cluster" || problem.apps.contains(&request.app));
+        health.problems.retain(|problem| {
+            problem.subject_type() == SubjectType::Cluster || problem.apps.contains(&request.app)
+        });
     } else if !request.app_nodes {
-        health.apps.iter_mut().for_each(|app| app.nodes.retain(|node| node.state != "healthy"));
+        health
+            .apps
+            .iter_mut()
+            .for_each(|app| app.nodes.retain(|node| node.state() != InstanceState::Healthy));
     }
     health.summarized()
 }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::net::TcpStream;
 
 use crate::{
-    balancer::status::{ObservedState, Server},
+    balancer::status::{ObservedServerState, Server},
     host::http_client,
 };
 
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 /// The upstream hosts of each Envoy cluster, with the state that Envoy's admin API reports for them.
-pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedState>>;
+pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedServerState>>;
 
 pub(super) async fn fetch_clusters(address: &str) -> Result<Clusters, String> {
     match tokio::time::timeout(TIMEOUT, get(address)).await {
@@ -92,14 +92,14 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
         for host in cluster.host_statuses {
             let Some(socket) = host.address.socket_address else { continue };
             let observed = match host.health_status.eds_health_status.as_str() {
-                "DRAINING" | "DEGRADED" => ObservedState::Drain,
-                "UNHEALTHY" | "TIMEOUT" => ObservedState::Maint,
+                "DRAINING" | "DEGRADED" => ObservedServerState::Drain,
+                "UNHEALTHY" | "TIMEOUT" => ObservedServerState::Maint,
                 _ if host.health_status.failed_active_health_check
                     || host.health_status.failed_outlier_check =>
                 {
-                    ObservedState::Failing
+                    ObservedServerState::Failing
                 }
-                _ => ObservedState::Ready,
+                _ => ObservedServerState::Ready,
             };
             hosts.insert(SocketAddr::new(socket.address, socket.port_value), observed);
         }
@@ -115,7 +115,7 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };
-        let observed = hosts.get(&server.address).copied().unwrap_or(ObservedState::Absent);
+        let observed = hosts.get(&server.address).copied().unwrap_or(ObservedServerState::Absent);
         let actual = Server { observed, ..server.clone() };
         if server.is_in_sync() {
             *server = actual;
@@ -139,8 +139,11 @@ mod tests {
                  "health_status":{"failed_active_health_check":true,"eds_health_status":"HEALTHY"}}]},
             {"name":"xds"}]}"#;
         let clusters = parse(body).unwrap();
-        let observed: Vec<ObservedState> = clusters["web"].values().copied().collect();
-        assert_eq!(observed, [ObservedState::Ready, ObservedState::Drain, ObservedState::Failing]);
+        let observed: Vec<ObservedServerState> = clusters["web"].values().copied().collect();
+        assert_eq!(
+            observed,
+            [ObservedServerState::Ready, ObservedServerState::Drain, ObservedServerState::Failing]
+        );
         assert!(clusters["xds"].is_empty());
         parse(b"{").expect_err("truncated JSON");
     }

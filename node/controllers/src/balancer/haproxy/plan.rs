@@ -17,7 +17,7 @@ use super::{
 };
 use crate::balancer::{
     desired::{Endpoint, EndpointState, Service},
-    status::{self, ObservedState},
+    status::{self, ObservedServerState},
     sync::Authority,
 };
 
@@ -77,9 +77,9 @@ impl Backend<'_> {
         let mut slots: Vec<&Server> =
             free.iter().copied().filter(|server| is_slot(settings, server)).collect();
         // Slots in maintenance are free and come first; the others are still going out of service.
-        slots.sort_by_key(|server| server.observed_state() != ObservedState::Maint);
+        slots.sort_by_key(|server| server.observed_state() != ObservedServerState::Maint);
         if let (Authority::OwnServers, Some(own)) = (authority, service.endpoints.first()) {
-            slots.retain(|server| server.observed_state() == ObservedState::Maint);
+            slots.retain(|server| server.observed_state() == ObservedServerState::Maint);
             // All nodes look for a slot at the same time, and should rarely take the same one.
             let first = own.node.0.checked_rem(slots.len() as u64).unwrap_or(0);
             slots.rotate_left(usize::try_from(first).unwrap_or(0));
@@ -88,17 +88,17 @@ impl Backend<'_> {
         let mut filled = Vec::new();
         let mut leaving = Vec::new();
         for (endpoint, server) in matched {
-            let observed = server.map_or(ObservedState::Absent, Server::observed_state);
+            let observed = server.map_or(ObservedServerState::Absent, Server::observed_state);
             plan.servers.push(status::Server::new(service, endpoint, observed));
             // HAProxy may refuse a replacement, or fail its check.
-            if endpoint.state == EndpointState::Ready && observed != ObservedState::Ready {
+            if endpoint.state == EndpointState::Ready && observed != ObservedServerState::Ready {
                 let outdated = self.dynamic_server_name(endpoint, !self.sends_proxy_header);
                 free.retain(|server| server.name != outdated || !has_address(server, endpoint));
             }
             let key = (backend.to_owned(), endpoint.node);
-            let has_returned = observed == ObservedState::Ready && self.memory.taken_out.contains(&key);
+            let has_returned = observed == ObservedServerState::Ready && self.memory.taken_out.contains(&key);
             if endpoint.state == EndpointState::Silent
-                && (has_returned || observed == ObservedState::Maint || server.is_none())
+                && (has_returned || observed == ObservedServerState::Maint || server.is_none())
             {
                 plan.taken_out.insert(key);
             }
@@ -106,12 +106,12 @@ impl Backend<'_> {
                 (Some(_), EndpointState::Silent) if has_returned => {}
                 (Some(server), EndpointState::Ready) => self.make_ready(server, endpoint, &mut plan.commands),
                 (Some(server), EndpointState::Drain)
-                    if !matches!(observed, ObservedState::Drain | ObservedState::Maint) =>
+                    if !matches!(observed, ObservedServerState::Drain | ObservedServerState::Maint) =>
                 {
                     leaving.push(format!("set server {backend}/{} state drain", server.name));
                 }
                 (Some(server), EndpointState::Down | EndpointState::Silent)
-                    if observed != ObservedState::Maint =>
+                    if observed != ObservedServerState::Maint =>
                 {
                     leaving.push(format!("set server {backend}/{} state maint", server.name));
                 }
@@ -146,7 +146,7 @@ impl Backend<'_> {
             node.is_some_and(|node| members.contains_key(node) && !is_replaced(&node))
         };
         for server in free.into_iter().filter(|server| !filled.contains(&&server.name)) {
-            if server.observed_state() != ObservedState::Maint {
+            if server.observed_state() != ObservedServerState::Maint {
                 plan.commands.push(format!("set server {backend}/{} state maint", server.name));
             }
             if !is_slot(settings, server) && !is_kept(server) {
@@ -184,7 +184,7 @@ impl Backend<'_> {
             commands.push(set_address(backend, name, endpoint));
         }
         self.set_weight(server, endpoint, commands);
-        if !matches!(server.observed_state(), ObservedState::Ready | ObservedState::Failing) {
+        if !matches!(server.observed_state(), ObservedServerState::Ready | ObservedServerState::Failing) {
             commands.push(format!("set server {backend}/{name} state ready"));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::balancer::status::ObservedState;
+use crate::balancer::status::ObservedServerState;
 
 /// The servers of each HAProxy backend, in the order in which HAProxy lists them.
 pub(super) type Backends = BTreeMap<String, Vec<Server>>;
@@ -36,12 +36,12 @@ const MAINT: u32 = 0x01 | 0x02 | 0x20 | 0x40;
 const DRAIN: u32 = 0x08 | 0x10;
 
 impl Server {
-    pub(super) fn observed_state(&self) -> ObservedState {
+    pub(super) fn observed_state(&self) -> ObservedServerState {
         match () {
-            () if self.admin & MAINT != 0 => ObservedState::Maint,
-            () if self.admin & DRAIN != 0 || self.weight == 0 => ObservedState::Drain,
-            () if self.operational == 0 => ObservedState::Failing,
-            () => ObservedState::Ready,
+            () if self.admin & MAINT != 0 => ObservedServerState::Maint,
+            () if self.admin & DRAIN != 0 || self.weight == 0 => ObservedServerState::Drain,
+            () if self.operational == 0 => ObservedServerState::Failing,
+            () => ObservedServerState::Ready,
         }
     }
 }
@@ -114,13 +114,16 @@ mod tests {
     #[test]
     fn haproxy_server_states_are_mapped_to_observed_states() {
         for (row, expected) in [
-            ("3 web 1 s 127.0.0.1 0 5 1 1 2 1 0 0 14 0 0 0 - 1 - 0 0 - - 0", ObservedState::Maint),
-            ("3 web 1 s 127.0.0.5 2 4 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
-            ("3 web 1 s 127.0.0.5 2 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
-            ("3 web 1 s ::1 2 0 100 1 0 1 0 2 6 0 0 0 - 4294966296 - 0 0 - - 0", ObservedState::Ready),
-            ("3 web 1 s 127.0.0.5 2 8 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
-            ("3 web 1 s 127.0.0.5 2 0 0 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
-            ("3 web 1 s 127.0.0.5 0 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Failing),
+            ("3 web 1 s 127.0.0.1 0 5 1 1 2 1 0 0 14 0 0 0 - 1 - 0 0 - - 0", ObservedServerState::Maint),
+            ("3 web 1 s 127.0.0.5 2 4 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedServerState::Ready),
+            ("3 web 1 s 127.0.0.5 2 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedServerState::Ready),
+            ("3 web 1 s ::1 2 0 100 1 0 1 0 2 6 0 0 0 - 4294966296 - 0 0 - - 0", ObservedServerState::Ready),
+            ("3 web 1 s 127.0.0.5 2 8 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedServerState::Drain),
+            ("3 web 1 s 127.0.0.5 2 0 0 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedServerState::Drain),
+            (
+                "3 web 1 s 127.0.0.5 0 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0",
+                ObservedServerState::Failing,
+            ),
         ] {
             let backends = parse(&format!("{HEADER}{row}\n\n")).unwrap();
             assert_eq!(backends["web"][0].observed_state(), expected, "{row}");

@@ -39,7 +39,7 @@ pub fn observe_health(health: &HealthReply) {
             .set(health.apps.iter().filter(|app| app.state == state).count() as f64);
     }
     for kind in ProblemKind::ALL.iter().map(|kind| kind.name()) {
-        for severity in Severity::ALL.map(Severity::name) {
+        for severity in Severity::NAMES.iter().copied() {
             let count =
                 health.problems.iter().filter(|one| one.kind == kind && one.severity == severity).count();
             gauge!(PROBLEMS, "kind" => kind, "severity" => severity).set(count as f64);

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_api::v1::Limit;
+use flotilla_api::{state::LimitKind, v1::Limit};
 use flotilla_raft_store::Fleet;
 use flotilla_spec::{AppName, MetricsDetail};
 use metrics::{Key, Label};
 
 use super::registry::Registry;
-use crate::telemetry::limit_usage::RATE;
 
 pub(super) const CONFIGURED: &str = "flotilla_limit_configured";
 pub(super) const REQUESTS: &str = "flotilla_limit_requests_total";
@@ -59,7 +58,7 @@ fn series(limit: &Limit, has_keys: bool) -> Vec<(Key, u64)> {
         )
     };
     let mut series = vec![(key(CONFIGURED, Some(("scope", &limit.scope))), limit.limit)];
-    if limit.kind == RATE {
+    if limit.kind() == LimitKind::Rate {
         series.push((key(REQUESTS, Some(("result", "allowed"))), limit.allowed));
         series.push((key(REQUESTS, Some(("result", "exceeded"))), limit.exceeded));
     } else {
