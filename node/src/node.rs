@@ -491,7 +491,7 @@ impl Node {
         );
         self.shared.restrictions.set_applied(desired.borrow().fleet.clone());
         self.spawn(
-            "failovers",
+            "resume barriers",
             self.shared.restrictions.clone().follow_agent(desired.subscribe(), running.clone()),
         );
         self.spawn("agent", agent.run(self.closing.clone()));

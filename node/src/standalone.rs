@@ -10,7 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    App, NodeSettings, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, model::FilterModule,
+    App, Dependency, NodeSettings, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus,
+    model::FilterModule,
 };
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
@@ -253,7 +254,7 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
 fn is_awaited(target: &TargetStatus, waited: Duration) -> bool {
     let is_unchecked = target.resolution == Resolution::Pending
         || target.endpoints.iter().any(|endpoint| endpoint.available.is_none());
-    is_unchecked && (waited < INITIAL_CHECK_TIMEOUT || target.pool.starts_with("filter:"))
+    is_unchecked && (waited < INITIAL_CHECK_TIMEOUT || matches!(target.dependency, Dependency::Filter(_)))
 }
 
 #[cfg(test)]

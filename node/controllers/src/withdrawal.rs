@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proxy::{AUTH_POOL_PREFIX, FILES_POOL};
+use flotilla_proxy::Dependency;
 use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId, auth_services_of};
 use flotilla_spec::{AppName, AppSpec, Files, Match, PoolSettings, Route, Target};
 
@@ -65,24 +65,23 @@ impl<'a> Targets<'a> {
     }
 
     fn unavailable_files(&self) -> impl Iterator<Item = &'a TargetReport> {
-        self.reports.iter().filter(|one| one.pool == FILES_POOL)
+        self.reports.iter().filter(|one| one.dependency == Dependency::Files)
     }
 
     pub(crate) fn can_authorize(&self) -> bool {
-        !self.empty_auth_pools().any(|pool| guards_all_requests(self.spec, pool))
+        !self.unavailable_guards().any(|guard| guards_all_requests(self.spec, guard))
     }
 
-    fn empty_auth_pools(&self) -> impl Iterator<Item = &'a str> {
-        let pools = self.reports.iter().map(|target| target.pool.as_str());
-        pools.filter(|pool| {
-            pool.starts_with(AUTH_POOL_PREFIX) && self.of_pool(pool).all(|one| one.available == 0)
-        })
+    fn unavailable_guards(&self) -> impl Iterator<Item = &'a Dependency> {
+        let reported = self.reports.iter().map(|target| &target.dependency);
+        reported.filter(|it| it.is_guard() && self.of(it).all(|one| one.available == 0))
     }
 
-    /// Returns the [required pools](required_pools) that have no endpoint.
-    pub(crate) fn empty_pools(&self) -> impl Iterator<Item = &'a str> {
+    /// Returns the [required dependencies](required_dependencies) that have no endpoint.
+    pub(crate) fn unavailable(&self) -> impl Iterator<Item = Dependency> {
         let pools = pools_with_traffic(self.spec, self.spec).into_iter();
-        pools.filter(|pool| !self.has_endpoint(pool)).map(|pool| pool.name).chain(self.empty_auth_pools())
+        let empty = pools.filter(|pool| !self.has_endpoint(pool));
+        empty.map(|pool| Dependency::Pool(pool.name.to_owned())).chain(self.unavailable_guards().cloned())
     }
 
     /// Returns the roots and bundles that are unavailable.
@@ -91,12 +90,11 @@ impl<'a> Targets<'a> {
         failed.map(|one| one.target.as_str())
     }
 
-    /// Returns the missing files, and the empty pools except those with an unchecked address, which may already serve in place
-    /// of another.
-    pub(crate) fn down_pools(&self) -> BTreeSet<String> {
+    /// Returns the unavailable dependencies, except those with an unchecked address, which may already serve in place of
+    /// another.
+    pub(crate) fn down(&self) -> BTreeSet<Dependency> {
         let is_checking = |one: &TargetReport| one.is_pending() && one.resolution != Resolution::Pending;
-        let pools = self.empty_pools().filter(|pool| !self.of_pool(pool).any(is_checking));
-        pools.chain(self.missing_files()).map(str::to_owned).collect()
+        self.unavailable().filter(|dependency| !self.of(dependency).any(is_checking)).collect()
     }
 
     pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {
@@ -105,7 +103,7 @@ impl<'a> Targets<'a> {
 
     /// Whether a pool has no endpoint, or a route no files, only because a first lookup or check has not finished.
     pub(crate) fn is_pending(&self) -> bool {
-        self.empty_pools().any(|pool| self.of_pool(pool).any(TargetReport::is_pending))
+        self.unavailable().any(|dependency| self.of(&dependency).any(TargetReport::is_pending))
             || self.unavailable_files().any(TargetReport::is_pending)
     }
 
@@ -131,7 +129,7 @@ impl<'a> Targets<'a> {
         let is_drained =
             |name: &String| self.app.targets.get(name).is_some_and(|it| it.weight_override() == Some(0));
         let is_used = |one: &&TargetReport| {
-            one.pool.starts_with(AUTH_POOL_PREFIX)
+            matches!(one.dependency, Dependency::Auth(_))
                 && targets.iter().any(|target| target.address == one.target && target.weight > 0)
                 && !is_drained(&one.target)
                 && (one.addresses.is_empty() || !one.addresses.iter().all(is_drained))
@@ -139,11 +137,13 @@ impl<'a> Targets<'a> {
         self.reports.iter().filter(is_used).map(|one| one.available > one.failing + one.ejected).max()
     }
 
-    /// Returns a pool with traffic that answers no request.
-    pub(crate) fn failing_pool(&self) -> Option<&'a str> {
+    /// Returns a pool with traffic that answers no request, or else an unavailable guard.
+    pub(crate) fn failing(&self) -> Option<Dependency> {
         let mut pools = pools_with_traffic(self.spec, &without_root_prefixes(self.spec)).into_iter();
         let failing = pools.find(|pool| !self.reports.is_empty() && !self.works(pool));
-        failing.map(|pool| pool.name).or_else(|| self.empty_auth_pools().next())
+        failing
+            .map(|pool| Dependency::Pool(pool.name.to_owned()))
+            .or_else(|| self.unavailable_guards().next().cloned())
     }
 
     fn coverage(&self) -> Coverage {
@@ -164,7 +164,11 @@ impl<'a> Targets<'a> {
     }
 
     fn of_pool(&self, pool: &str) -> impl Iterator<Item = &'a TargetReport> {
-        self.reports.iter().filter(move |target| target.pool == pool)
+        self.reports.iter().filter(move |target| target.dependency.pool() == Some(pool))
+    }
+
+    fn of(&self, dependency: &Dependency) -> impl Iterator<Item = &'a TargetReport> {
+        self.reports.iter().filter(move |target| target.dependency == *dependency)
     }
 
     fn usable_endpoints(&self, pool: &PoolSettings<'_>, target: &TargetReport) -> u32 {
@@ -184,15 +188,18 @@ impl<'a> Targets<'a> {
     }
 }
 
-/// Returns the pools without which requests fail: those that receive clients, and the auth services among `reported`.
-pub(crate) fn required_pools<'a>(spec: &'a AppSpec, reported: &'a [TargetReport]) -> BTreeSet<&'a str> {
-    let pools = reported.iter().map(|target| target.pool.as_str());
-    pools.filter(|pool| pool.starts_with(AUTH_POOL_PREFIX)).chain(spec.pools_with_traffic()).collect()
+/// Returns the pools that receive clients, and the auth services and key servers among `reported`.
+pub(crate) fn required_dependencies(spec: &AppSpec, reported: &[TargetReport]) -> BTreeSet<Dependency> {
+    let guards = reported.iter().map(|target| &target.dependency).filter(|it| it.is_guard()).cloned();
+    spec.pools_with_traffic()
+        .into_iter()
+        .map(|pool| Dependency::Pool(pool.to_owned()))
+        .chain(guards)
+        .collect()
 }
 
-pub(crate) fn guards_all_requests(spec: &AppSpec, pool: &str) -> bool {
-    pool.strip_prefix(AUTH_POOL_PREFIX).is_some_and(|service| !service.contains(':'))
-        && spec.route.iter().all(|route| route.access.inherit)
+pub(crate) fn guards_all_requests(spec: &AppSpec, dependency: &Dependency) -> bool {
+    dependency.is_app_guard() && spec.route.iter().all(|route| route.access.inherit)
 }
 
 /// Whether a pool uses endpoints that fail their checks when it has no others.

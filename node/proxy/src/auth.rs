@@ -8,7 +8,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     app_group::Membership,
-    model::AccessSettings,
+    model::{AccessSettings, Dependency, KeyServer},
     upstream::{Resolution, TargetStatus},
 };
 
@@ -99,10 +99,15 @@ impl FetchStatus {
     }
 
     /// Describes the server as a target without endpoints; `None` if the fetch has succeeded.
-    fn to_target(&self, pool: String, url: &str) -> Option<TargetStatus> {
+    fn to_target(&self, server: KeyServer, url: &str) -> Option<TargetStatus> {
         let resolution =
             Some(Resolution::clone(&self.result.load())).filter(|it| *it != Resolution::Resolved)?;
-        Some(TargetStatus { pool, target: url.into(), resolution, endpoints: Vec::new() })
+        Some(TargetStatus {
+            dependency: Dependency::Keys(server),
+            target: url.into(),
+            resolution,
+            endpoints: Vec::new(),
+        })
     }
 }
 

@@ -81,9 +81,7 @@ pub use control::{
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
 };
 pub use limit::{rate_limit::counted_address, shared as shared_limits};
-#[doc(hidden)]
-pub use model::AUTH_POOL_PREFIX;
-pub use model::{App, NodeSettings, ProxyConfig};
+pub use model::{App, Dependency, NodeSettings, ProxyConfig};
 pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;
@@ -107,8 +105,6 @@ pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage}
 #[doc(hidden)]
 pub use rules::lending::{Lender, Lenders, LendingVersion};
 
-#[doc(hidden)]
-pub use static_files::FILES_POOL;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};
 pub use tls::{
     client_auth::ClientPolicy,

@@ -29,7 +29,6 @@ use disk::{Access, Disk};
 pub(crate) use path::FilePath;
 use root::Root;
 use tree::{Content, Directory, Node, Tree};
-pub use watch::FILES_POOL;
 pub(crate) use watch::RootWatch;
 
 /// The `files` of one route.

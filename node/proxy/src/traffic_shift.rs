@@ -57,9 +57,9 @@ impl Proxy {
 }
 
 fn can_serve(targets: &[TargetStatus]) -> bool {
-    let mut pools: BTreeMap<&str, (bool, bool)> = BTreeMap::new();
+    let mut pools: BTreeMap<_, (bool, bool)> = BTreeMap::new();
     for target in targets {
-        let (is_available, is_decided) = pools.entry(&target.pool).or_insert((false, true));
+        let (is_available, is_decided) = pools.entry(&target.dependency).or_insert((false, true));
         *is_available |= target.endpoints.iter().any(|endpoint| endpoint.available == Some(true));
         *is_decided &= target.resolution != Resolution::Pending
             && target.endpoints.iter().all(|endpoint| endpoint.available.is_some());
@@ -87,7 +87,7 @@ mod tests {
         };
         let target = |word: &str| {
             let mut status = TargetStatus {
-                pool: word[..1].to_owned(),
+                dependency: crate::Dependency::Pool(word[..1].to_owned()),
                 target: word.into(),
                 resolution: Resolution::Resolved,
                 endpoints: Vec::new(),

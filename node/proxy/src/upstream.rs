@@ -24,7 +24,7 @@ use self::{
 };
 use crate::{
     app_group::Membership,
-    model::{PoolSettings, TransportProtocol},
+    model::{Dependency, PoolSettings, TransportProtocol},
     net::address::Address,
     tls::upstream::UpstreamTransport,
 };
@@ -322,10 +322,10 @@ impl Endpoint {
     }
 }
 
-/// Status of one target of a pool.
+/// Status of one target of a dependency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetStatus {
-    pub pool: String,
+    pub dependency: Dependency,
     /// The upstream target's address or host name, as written in the configuration.
     pub target: Arc<str>,
     pub resolution: Resolution,

@@ -222,8 +222,11 @@ async fn login_sessions_do_not_survive_the_process_that_knows_their_logouts() {
 #[test]
 fn the_first_calls_of_a_filter_are_awaited_for_longer_than_a_lookup() {
     let check = |pool: &str, waited| {
-        let (pool, resolution) = (pool.to_owned(), Resolution::Pending);
-        is_awaited(&TargetStatus { pool, target: "a".into(), resolution, endpoints: Vec::new() }, waited)
+        let (dependency, resolution) = (flotilla_proxy::Dependency::from_name(pool), Resolution::Pending);
+        is_awaited(
+            &TargetStatus { dependency, target: "a".into(), resolution, endpoints: Vec::new() },
+            waited,
+        )
     };
     assert!(check("default", Duration::ZERO));
     assert!(!check("default", INITIAL_CHECK_TIMEOUT));

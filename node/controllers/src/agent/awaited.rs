@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{FILES_POOL, Phase, Resolution, TargetStatus};
+use flotilla_proxy::{Dependency, Phase, Resolution, TargetStatus};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, BundleId, Replicas};
 use tokio::time::Instant;
@@ -89,11 +89,8 @@ impl Pending {
         }
         let spec = &fleet.generation(name, generation).ok()?.spec;
         let targets = Targets { app, spec, reports: &target_reports(spec, status) };
-        targets
-            .empty_pools()
-            .chain(targets.missing_files())
-            .next()
-            .map(|_| if lag == Lag::Possible { Self::CatchUp } else { Self::Target })
+        let is_lacking = targets.unavailable().next().is_some() || targets.missing_files().next().is_some();
+        is_lacking.then_some(if lag == Lag::Possible { Self::CatchUp } else { Self::Target })
     }
 }
 
@@ -224,7 +221,7 @@ pub(super) fn is_unchecked(status: &[TargetStatus]) -> bool {
 }
 
 pub(super) fn lacks_bundle(status: &[TargetStatus]) -> bool {
-    status.iter().any(|one| one.pool == FILES_POOL && one.target.parse::<BundleId>().is_ok())
+    status.iter().any(|one| one.dependency == Dependency::Files && one.target.parse::<BundleId>().is_ok())
 }
 
 /// Whether a generation would get the clients of a port that opens now. While none serves, one that is leaving does.

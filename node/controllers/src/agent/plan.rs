@@ -11,8 +11,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{AUTH_POOL_PREFIX, FILES_POOL};
-use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
+use flotilla_proxy::{Dependency, EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
 use flotilla_spec::{AppName, AppSpec, Probe, ReplicationRole};
 use imbl::OrdMap;
@@ -22,7 +21,7 @@ use crate::{
     cluster::observed::{
         GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
     },
-    withdrawal::{Targets, fails_open, required_pools},
+    withdrawal::{Targets, fails_open, required_dependencies},
 };
 
 /// Maximum number of addresses that are reported for one target. The leader counts the others as not drained.
@@ -249,7 +248,10 @@ pub fn report(
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
     // Only an update waits for keys: their server may start after the app, and an upgrade inherits them later.
     let servers = Vec::from_iter(
-        wanted.iter().copied().filter(|target| !is_key_server(target) && target.pool != FILES_POOL),
+        wanted
+            .iter()
+            .copied()
+            .filter(|target| !matches!(target.dependency, Dependency::Keys(_) | Dependency::Files)),
     );
     let (missing, warnings) = evaluate_targets(&servers, generation.spec.rollout.min_healthy_targets);
     let targets = target_reports(&generation.spec, &status.targets);
@@ -301,7 +303,7 @@ fn has_falling_pool(targets: &[TargetStatus]) -> bool {
     let mut is_falling = BTreeMap::new();
     for target in targets {
         for endpoint in target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)) {
-            *is_falling.entry(&target.pool).or_insert(true) &= endpoint.has_failed_check();
+            *is_falling.entry(&target.dependency).or_insert(true) &= endpoint.has_failed_check();
         }
     }
     is_falling.into_values().any(|is_falling| is_falling)
@@ -317,7 +319,9 @@ pub(super) fn deferred_port(status: &GenerationStatus, deferred: &BTreeSet<u16>)
 /// 503, go to a backup or lose their sticky sessions.
 fn describe_unchecked(targets: &[TargetStatus], phase: Phase) -> String {
     let unchecked = targets.iter().find(|target| phase == Phase::Prepared && target.has_unchecked_endpoint());
-    unchecked.map(|target| format!("pool `{}`: checking {}", target.pool, target.target)).unwrap_or_default()
+    unchecked
+        .map(|target| format!("pool `{}`: checking {}", target.dependency, target.target))
+        .unwrap_or_default()
 }
 
 /// Returns a message that describes the readiness and liveness probes of a config generation that are failing. Until
@@ -368,7 +372,7 @@ pub fn probes<'a>(
 fn describe_missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGeneration<'_>>) -> String {
     let was_missing = |root: &TargetStatus| {
         let mut before = replaced.iter().flat_map(|replaced| replaced.targets);
-        before.any(|old| old.pool == FILES_POOL && old.target == root.target)
+        before.any(|old| old.dependency == Dependency::Files && old.target == root.target)
     };
     let describe = |root: &TargetStatus| match &root.resolution {
         flotilla_proxy::Resolution::Failed(reason) => format!("files of {}: {reason}", root.target),
@@ -376,7 +380,8 @@ fn describe_missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGen
             format!("checking the files of {}", root.target)
         }
     };
-    let roots = targets.iter().filter(|target| target.pool == FILES_POOL && !was_missing(target));
+    let roots =
+        targets.iter().filter(|target| target.dependency == Dependency::Files && !was_missing(target));
     Vec::from_iter(roots.map(describe)).join("; ")
 }
 
@@ -395,7 +400,11 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
             flotilla_proxy::Resolution::Failed(reason) => {
                 // An earlier DNS result may still be in use.
                 healthy += u32::from(available);
-                let problem = if is_key_server(target) { "provides no keys" } else { "does not resolve" };
+                let problem = if matches!(target.dependency, Dependency::Keys(_)) {
+                    "provides no keys"
+                } else {
+                    "does not resolve"
+                };
                 warnings.push(format!("target {} {problem}: {reason}", target.target));
             }
             flotilla_proxy::Resolution::Resolved if available => healthy += 1,
@@ -434,20 +443,23 @@ fn describe_unhealthy_pools(
         spec.listen.retain(|listen| replaced.spec.listen.iter().any(|old| old.port == listen.port));
         spec.listen.is_empty() || spec.pools_with_traffic().contains(pool)
     };
-    let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], name: &str| {
-        let in_pool: Vec<_> = targets.iter().copied().filter(|target| target.pool == name).collect();
+    let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], dependency: &Dependency| {
+        let in_pool: Vec<_> =
+            targets.iter().copied().filter(|target| target.dependency == *dependency).collect();
         let (missing, _) = evaluate_targets(&in_pool, needed);
-        let is_drained = of.spec.pools().any(|pool| pool.name == name && !of.has_endpoint(&pool));
-        match missing.is_empty() && needed > 0 && is_drained && has_clients(name) {
+        let is_drained =
+            of.spec.pools().any(|pool| dependency.pool() == Some(pool.name) && !of.has_endpoint(&pool));
+        match missing.is_empty() && needed > 0 && is_drained && dependency.pool().is_some_and(has_clients) {
             true => DRAINED.to_owned(),
             false => missing,
         }
     };
     let reports = &target_reports(replaced.spec, replaced.targets);
-    let (old_pools, old_targets) = (required_pools(replaced.spec, reports), Vec::from_iter(replaced.targets));
+    let (old_pools, old_targets) =
+        (required_dependencies(replaced.spec, reports), Vec::from_iter(replaced.targets));
     let old = Targets { spec: replaced.spec, reports, ..new };
     let (new_primaries, old_primaries) = (primaries(new.spec, targets), primaries(old.spec, &old_targets));
-    let describe = |pool: &str| {
+    let describe = |pool: &Dependency| {
         let was_used = old_pools.contains(pool) || filter_pools(old.spec).contains(pool);
         let levels = [
             (evaluate(new, targets, pool), evaluate(old, &old_targets, pool)),
@@ -458,8 +470,8 @@ fn describe_unhealthy_pools(
             levels.into_iter().find(|(now, before)| !now.is_empty() && (!was_used || before.is_empty()));
         worse.map(|(missing, _)| format!("pool `{pool}`: {missing}"))
     };
-    let pools = &required_pools(new.spec, new.reports) | &filter_pools(new.spec);
-    pools.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    let pools = &required_dependencies(new.spec, new.reports) | &filter_pools(new.spec);
+    pools.iter().filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
 fn primaries<'a>(spec: &AppSpec, targets: &[&'a TargetStatus]) -> Vec<&'a TargetStatus> {
@@ -469,20 +481,19 @@ fn primaries<'a>(spec: &AppSpec, targets: &[&'a TargetStatus]) -> Vec<&'a Target
             pool.targets.iter().filter(|one| one.backup).map(move |one| (pool.name, &*one.address))
         })
         .collect();
-    targets.iter().copied().filter(|one| !backups.contains(&(&*one.pool, &*one.target))).collect()
+    targets
+        .iter()
+        .copied()
+        .filter(|one| one.dependency.pool().is_none_or(|pool| !backups.contains(&(pool, &*one.target))))
+        .collect()
 }
 
 /// Returns the pools that the app's filters are taken to call: all named ones, except mirrors and members of a split.
-fn filter_pools(spec: &AppSpec) -> BTreeSet<&str> {
+fn filter_pools(spec: &AppSpec) -> BTreeSet<Dependency> {
     let routed =
         || spec.route.iter().flat_map(|it| it.split.keys().chain(it.mirror.iter().map(|it| &it.pool)));
     let is_called = |pool: &&String| !spec.filter.is_empty() && routed().all(|other| other != *pool);
-    spec.pool.keys().filter(is_called).map(String::as_str).collect()
-}
-
-/// Whether the target is a JWKS server or an OpenID provider, which is listed only while its keys are missing.
-fn is_key_server(target: &TargetStatus) -> bool {
-    target.pool.starts_with(AUTH_POOL_PREFIX) && target.target.contains("://")
+    spec.pool.keys().filter(is_called).cloned().map(Dependency::Pool).collect()
 }
 
 fn describe_closing_ports(status: &GenerationStatus) -> String {
@@ -497,8 +508,9 @@ pub(crate) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<Ta
     let failing_open: Vec<&str> = spec.pools().filter(fails_open).map(|pool| pool.name).collect();
     let report = |target: &TargetStatus| {
         let works = |endpoint: &&EndpointStatus| {
-            endpoint.available.is_some_and(|passes| passes || failing_open.contains(&target.pool.as_str()))
-                && !(endpoint.ejected || endpoint.is_failing())
+            endpoint.available.is_some_and(|passes| {
+                passes || target.dependency.pool().is_some_and(|pool| failing_open.contains(&pool))
+            }) && !(endpoint.ejected || endpoint.is_failing())
         };
         let addresses = target.endpoints.iter().filter(works).map(|one| one.address.to_string());
         let addresses = addresses.filter(|address| **address != *target.target).take(ADDRESSES_MAX).collect();
@@ -523,7 +535,7 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
         .then_some("all its endpoints are terminating");
     TargetReport {
         target: target.target.to_string(),
-        pool: target.pool.clone(),
+        dependency: target.dependency.clone(),
         resolution,
         endpoints: count(target.endpoints.len()),
         available: count(target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)).count()),
@@ -546,7 +558,8 @@ pub(crate) fn set_failure_times(targets: &mut [TargetReport], previous: &[&Targe
         has_no_address || fails_checks || target.ejected + target.failing > 0 || target.is_terminating()
     };
     for target in targets.iter_mut().filter(is_failing) {
-        let same = previous.iter().filter(|old| old.target == target.target && old.pool == target.pool);
+        let same =
+            previous.iter().filter(|old| old.target == target.target && old.dependency == target.dependency);
         let since_ms = same.map(|old| old.failing_since_ms).filter(|since_ms| *since_ms > 0).min();
         target.failing_since_ms = since_ms.unwrap_or(now_ms);
     }
@@ -578,7 +591,7 @@ mod tests {
             is_terminating: false,
         };
         let target = |(pool, states): (&str, &str)| TargetStatus {
-            pool: pool.to_owned(),
+            dependency: Dependency::from_name(pool),
             target: "backend:80".into(),
             resolution: flotilla_proxy::Resolution::Resolved,
             endpoints: states.chars().map(endpoint).collect(),
@@ -615,7 +628,7 @@ mod tests {
             log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
             let spec = crate::testing::spec("web", r#""http:80""#, settings);
             let down = [TargetStatus {
-                pool: name.to_owned(),
+                dependency: Dependency::from_name(name),
                 target: "auth:80".into(),
                 resolution: flotilla_proxy::Resolution::Resolved,
                 endpoints: Vec::new(),
@@ -643,7 +656,7 @@ mod tests {
         let apps = vec![flotilla_raft_store::ApplyApp { spec: spec.clone(), if_version: None, placed }];
         log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
         let target = |name: &str, is_up| TargetStatus {
-            pool: "p".to_owned(),
+            dependency: Dependency::Pool("p".into()),
             target: name.into(),
             resolution: flotilla_proxy::Resolution::Resolved,
             endpoints: vec![EndpointStatus {
@@ -668,7 +681,7 @@ mod tests {
     fn a_failure_keeps_its_start_time_until_the_target_recovers() {
         let target = |(available, ejected, detail): (u32, u32, &str), failing_since_ms| TargetReport {
             target: "a:80".to_owned(),
-            pool: "default".to_owned(),
+            dependency: Dependency::Pool("default".into()),
             resolution: Resolution::Resolved,
             endpoints: 1,
             available,
@@ -891,7 +904,7 @@ mod tests {
             is_terminating: false,
         };
         let target = TargetStatus {
-            pool: "default".to_owned(),
+            dependency: Dependency::Pool("default".into()),
             target: "redis:6379".into(),
             resolution: flotilla_proxy::Resolution::Resolved,
             endpoints: vec![endpoint(ReplicationRole::Primary.mismatch()), endpoint("refused")],
@@ -905,7 +918,7 @@ mod tests {
 
         use flotilla_proxy::Resolution as R;
         let target = |name: &str, resolution: R, available: &[Option<bool>]| TargetStatus {
-            pool: "default".to_owned(),
+            dependency: Dependency::Pool("default".into()),
             target: name.into(),
             resolution,
             endpoints: available

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{ProbeListener, Proxy, model::Protocol};
+use flotilla_proxy::{Dependency, ProbeListener, Proxy, model::Protocol};
 use flotilla_raft_store::Teams;
 use flotilla_spec::{self as spec, AppName};
 use tokio::{
@@ -206,13 +206,14 @@ pub async fn recheck(proxy: &Proxy, config: &Config, key: &GenerationKey, spec: 
         .into_iter()
         .filter(|one| one.generation == generation)
         .flat_map(|one| one.targets);
-    if targets.any(|target| target.pool == flotilla_proxy::FILES_POOL) {
+    if targets.any(|target| target.dependency == Dependency::Files) {
         return false;
     }
     // An endpoint that fails a recheck is down at once.
     let is_down = |pool: &String| {
+        let dependency = Dependency::from_name(pool);
         let status = proxy.status_of([app]).into_iter().filter(|one| one.generation == generation);
-        let targets = status.flat_map(|one| one.targets).filter(|target| *target.pool == **pool);
+        let targets = status.flat_map(|one| one.targets).filter(|target| target.dependency == dependency);
         targets.flat_map(|target| target.endpoints).all(|endpoint| endpoint.available == Some(false))
     };
     while let pools @ [_, ..] = &proxy.recheck_pools(app, generation, since)[..] {

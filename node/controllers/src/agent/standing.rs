@@ -1,7 +1,11 @@
 //! Derives from a node's own reports how its apps stand in the load balancers. Performs no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use flotilla_proxy::Dependency;
 use flotilla_raft_store::{Desired, Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use imbl::OrdSet;
@@ -62,10 +66,12 @@ impl Standing {
         let main =
             reports.iter().filter(|(_, one)| is_assigned && responds(one)).max_by_key(|(_, one)| one.percent);
         let targets = main.and_then(|(id, report)| withdrawal::targets(fleet, &(app.clone(), *id), report));
-        let mut down_pools = targets.map(|targets| targets.down_pools()).unwrap_or_default();
+        let mut down = targets.map(|targets| targets.down()).unwrap_or_default();
         // Like a pool, a probe may stand for only a part of the app.
         let probes = main.into_iter().flat_map(|(_, report)| &report.probes);
-        down_pools.extend(probes.filter(|one| is_unready(one)).map(|one| format!("probe:{}", one.name)));
+        down.extend(probes.filter(|one| is_unready(one)).map(|one| Dependency::Probe(one.name.clone())));
+        let files = targets.iter().flat_map(|targets| targets.missing_files()).map(str::to_owned);
+        let down_pools: BTreeSet<_> = down.iter().map(Dependency::to_string).chain(files).collect();
         let was_up = self.impaired.down_pools.get(app).is_none_or(|before| before.is_subset(&down_pools))
             && !self.impaired.outdated.contains(app)
             && previous.is_none_or(|all| all.range(app_range(app)).any(|(_, report)| responds(report)));
@@ -112,8 +118,10 @@ impl Standing {
 
 /// Whether any endpoint of a pool is up; `None` if none has been checked, or one has passed fewer than `rise` checks.
 fn passes_checks(report: &GenerationReport, pool: &str) -> Option<bool> {
-    let checked =
-        report.targets.iter().filter(|one| one.pool == pool && one.endpoints > 0 && !one.is_pending());
+    let checked = report
+        .targets
+        .iter()
+        .filter(|one| one.dependency.pool() == Some(pool) && one.endpoints > 0 && !one.is_pending());
     checked.map(|target| target.available > 0).max()
 }
 

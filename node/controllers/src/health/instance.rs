@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::FILES_POOL;
+use flotilla_proxy::Dependency;
 use flotilla_raft_store::{App, Fleet, GenerationId, Member};
 use flotilla_spec::{AppName, AppSpec, BundleId, ReplicationRole};
 
 use super::node::NodeStatus;
 use crate::{
     cluster::observed::{GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport},
-    withdrawal::{Targets, guards_all_requests, required_pools},
+    withdrawal::{Targets, guards_all_requests, required_dependencies},
 };
 
 /// The name that node status reports use for the upstream pool formed by an app spec's top-level `targets`.
@@ -58,7 +58,7 @@ pub(super) struct TargetFault<'a> {
     pub(super) state: TargetState,
     /// The name of a pool that contains this upstream target, receives traffic and has no healthy target, if there is
     /// such a pool.
-    pub(super) empty_pool: Option<&'a str>,
+    pub(super) empty_pool: Option<&'a Dependency>,
 }
 
 /// The health of an upstream target as seen by one node. The variants are ordered from best to worst.
@@ -102,9 +102,9 @@ impl InstanceState {
 
 impl TargetFault<'_> {
     pub(super) fn noun(&self) -> &'static str {
-        match self.report.pool.as_str() {
-            FILES_POOL if self.report.target.parse::<BundleId>().is_ok() => "bundle",
-            FILES_POOL => "root",
+        match self.report.dependency {
+            Dependency::Files if self.report.target.parse::<BundleId>().is_ok() => "bundle",
+            Dependency::Files => "root",
             _ => "target",
         }
     }
@@ -178,9 +178,9 @@ fn judge(
         |fault: &TargetFault<'_>| format!("{} {}: {}", fault.noun(), fault.report.target, fault.detail());
     // Probes fail when a pool is empty, so the pool comes first.
     if let Some(&pool) = targets.empty_pools.first() {
-        let empty = match pool {
-            DEFAULT_POOL => "no healthy target".to_owned(),
-            pool => format!("no healthy target in pool {pool}"),
+        let empty = match pool.pool() {
+            Some(DEFAULT_POOL) => "no healthy target".to_owned(),
+            Some(_) | None => format!("no healthy target in pool {pool}"),
         };
         return match fault.filter(|fault| fault.empty_pool.is_some()) {
             Some(fault) => (impaired, Cause::Targets, format!("{empty}; {}", describe(fault))),
@@ -223,7 +223,7 @@ struct TargetSummary<'a> {
     /// Whether any generation has the pools that some of its requests need.
     can_respond: bool,
     /// The pools that receive traffic and have no healthy target.
-    empty_pools: Vec<&'a str>,
+    empty_pools: Vec<&'a Dependency>,
     has_pending_pool: bool,
     lacks_all_files: bool,
 }
@@ -232,12 +232,14 @@ impl<'a> TargetSummary<'a> {
     fn add(&mut self, app: &App, spec: &'a AppSpec, reports: &'a [TargetReport]) {
         let undrained = || reports.iter().filter(|report| !app.is_drained(&report.target));
         let first_new = self.empty_pools.len();
-        let is_drained = |pool: &str| {
-            !app.targets.is_empty() && Targets { app, spec, reports }.down_pools().contains(pool)
+        let is_drained = |pool: &Dependency| {
+            !app.targets.is_empty() && Targets { app, spec, reports }.down().contains(pool)
         };
-        let is_reported = |pool: &&str| reports.iter().any(|report| report.pool == *pool);
-        for pool in required_pools(spec, reports).into_iter().filter(is_reported) {
-            match undrained().filter(|report| report.pool == pool).map(TargetState::of).min() {
+        let reported = || reports.iter().map(|report| &report.dependency);
+        for pool in
+            required_dependencies(spec, reports).iter().filter_map(|pool| reported().find(|it| *it == pool))
+        {
+            match undrained().filter(|report| report.dependency == *pool).map(TargetState::of).min() {
                 Some(TargetState::Up | TargetState::PartlyUp) if is_drained(pool) => {
                     self.empty_pools.push(pool)
                 }
@@ -250,7 +252,7 @@ impl<'a> TargetSummary<'a> {
         let has_target = spec
             .pools_with_traffic()
             .into_iter()
-            .filter(is_reported)
+            .filter_map(|pool| reported().find(|it| it.pool() == Some(pool)))
             .map(|pool| !empty.contains(&pool))
             .max();
         let lacks_all_files = Targets { app, spec, reports }.lacks_all_files();
@@ -275,7 +277,7 @@ impl<'a> TargetSummary<'a> {
             let empty_pool = self.empty_pools[first_new..]
                 .iter()
                 .copied()
-                .find(|pool| uses.iter().any(|one| one.pool == *pool));
+                .find(|pool| uses.iter().any(|one| one.dependency == **pool));
             let is_standby = uses.iter().all(|one| ReplicationRole::is_mismatch(&one.detail));
             if !is_standby || empty_pool.is_some() {
                 self.faults.push(TargetFault { report, state, empty_pool });

@@ -7,6 +7,7 @@ use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
     v1::HealthProblem,
 };
+use flotilla_proxy::Dependency;
 
 use super::{
     app::AppAssessment,
@@ -37,7 +38,7 @@ struct Impact<'a> {
     /// The apps in which a pool has no healthy target on at least one node.
     without_target: BTreeSet<&'a str>,
     /// The names of the pools that have no healthy target.
-    empty_pools: BTreeSet<&'a str>,
+    empty_pools: BTreeSet<&'a Dependency>,
     /// Whether no node has a healthy target in an upstream pool.
     is_outage: bool,
     /// The earliest time at which a node observed the target's failure, in milliseconds since the Unix epoch; `None` if
@@ -211,9 +212,12 @@ impl<'a> Impact<'a> {
 fn target_problem(target: &str, impact: &Impact<'_>) -> HealthProblem {
     let (apps, location) = (list_names("app", &to_names(&impact.apps)), impact.location());
     let state = if impact.is_down { "is down" } else { "is partly down" };
-    let pools = match impact.empty_pools.iter().all(|pool| *pool == DEFAULT_POOL) {
+    let pools = match impact.empty_pools.iter().all(|pool| pool.pool() == Some(DEFAULT_POOL)) {
         true => String::new(),
-        false => format!(" in {}", list_names("pool", &to_names(&impact.empty_pools))),
+        false => format!(
+            " in {}",
+            list_names("pool", &Vec::from_iter(impact.empty_pools.iter().map(ToString::to_string)))
+        ),
     };
     let consequence = match impact.without_target.len() {
         0 => String::new(),

@@ -71,7 +71,9 @@ impl Scenario {
         self.coordinate(Transition::Complete { app: app(name), generation });
         let targets = targets_of(&self.log.fleet.apps[&app(name)].spec).map(|(pool, target)| TargetReport {
             target: target.address.clone(),
-            pool: if pool.is_empty() { "default" } else { pool }.to_owned(),
+            dependency: flotilla_proxy::Dependency::Pool(
+                if pool.is_empty() { "default" } else { pool }.to_owned(),
+            ),
             resolution: Resolution::Resolved,
             endpoints: 1,
             available: 1,

@@ -16,7 +16,7 @@ const ME: NodeId = NodeId(1);
 pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
     let target = |(pool, state): (&str, &str)| TargetReport {
         target: if state == "drained" { DRAINED } else { "backend:80" }.to_owned(),
-        pool: pool.to_owned(),
+        dependency: Dependency::from_name(pool),
         resolution: Resolution::Resolved,
         endpoints: 1,
         available: u32::from(!matches!(state, "down" | "unchecked")),
@@ -117,8 +117,8 @@ fn a_service_that_every_request_needs_counts_like_the_only_pool() {
             let mut reports = targets(&format!("{pool}:{state} {other}:up"));
             reports[0].resolution = resolution;
             let of = Targets { app: record, spec: &record.spec, reports: &reports };
-            assert_eq!(of.down_pools().len(), down, "{reports:?}");
-            ((of.can_respond(), of.coverage()), of.is_pending(), of.failing_pool().is_some())
+            assert_eq!(of.down().len(), down, "{reports:?}");
+            ((of.can_respond(), of.coverage()), of.is_pending(), of.failing().is_some())
         };
         for pool in ["access:forward", "access:ext_authz", "access:jwks"] {
             assert_eq!(judge(pool, "default"), judge("default", pool), "{pool} {state}");

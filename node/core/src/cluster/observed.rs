@@ -12,7 +12,7 @@ use std::{
 };
 
 use flotilla_api::v1::ExpiringCertificate;
-use flotilla_proxy::GenerationStats;
+use flotilla_proxy::{Dependency, GenerationStats};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::AppName;
 use imbl::{OrdMap, OrdSet};
@@ -207,7 +207,7 @@ pub struct ImpairedApps {
     pub down: OrdSet<AppName>,
     /// The node keeps another generation of these, because the current one cannot take over.
     pub outdated: OrdSet<AppName>,
-    /// For apps that are not down: the pools that have traffic and no usable endpoint.
+    /// For apps that are not down: the names of the dependencies and files that are down.
     pub down_pools: OrdMap<AppName, BTreeSet<String>>,
 }
 
@@ -367,8 +367,7 @@ pub enum Readiness {
 pub struct TargetReport {
     /// The upstream target as written in the app's spec.
     pub target: String,
-    /// Name of the pool that contains the target.
-    pub pool: String,
+    pub dependency: Dependency,
     pub resolution: Resolution,
     pub endpoints: u32,
     pub available: u32,

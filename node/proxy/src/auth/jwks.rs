@@ -31,6 +31,7 @@ use crate::{
         trust::Entries,
         watch::{DisplayPath, strip_bom},
     },
+    model::KeyServer,
     upstream::TargetStatus,
 };
 
@@ -122,7 +123,7 @@ impl Jwks {
     pub(crate) fn missing(&self) -> Option<TargetStatus> {
         let (Jwks::Url(fetcher), None) = (self, self.key_set()) else { return None };
         let Remote { status, uri, .. } = &*fetcher.remote;
-        status.to_target("access:jwks".to_owned(), &RedactedUri(uri).to_string())
+        status.to_target(KeyServer::Jwks, &RedactedUri(uri).to_string())
     }
 
     /// Returns the receiver for [`Jwks::refetch`]. Call this before reading the key set, so that a refresh in between

@@ -22,7 +22,7 @@ use crate::{
         SecretValue,
         watch::{self, DisplayPath},
     },
-    model::{AppSettings, OidcClient, OidcSettings, PortSettings, RouteSettings},
+    model::{AppSettings, KeyServer, OidcClient, OidcSettings, PortSettings, RouteSettings},
     upstream::TargetStatus,
 };
 
@@ -113,8 +113,10 @@ impl Logins {
     /// Returns the status of the providers whose discovery document is neither fetched nor inherited.
     pub(crate) fn missing(&self) -> impl Iterator<Item = TargetStatus> {
         self.clients.iter().zip(&self.discoveries).filter_map(|(client, status)| {
-            let provider = status
-                .to_target(format!("access:oidc:{}", client.settings().path), &client.settings().issuer)?;
+            let provider = status.to_target(
+                KeyServer::Oidc { path: client.settings().path.clone() },
+                &client.settings().issuer,
+            )?;
             client.export_metadata().is_none().then_some(provider)
         })
     }

@@ -19,7 +19,7 @@ use self::context::FilterContext;
 use super::state::Generation;
 use crate::{
     limit::{lock, memory::MemoryBudget},
-    model::{AppSettings, FilterSettings},
+    model::{AppSettings, Dependency, FilterSettings},
     upstream::{Resolution, TargetStatus},
 };
 
@@ -192,7 +192,7 @@ impl Filter {
     /// Describes the filter as an unresolved target until its first calls have ended, so that it gets no traffic before.
     pub(crate) fn pending_target(&self) -> Option<TargetStatus> {
         (*self.loading.borrow() > 0).then(|| TargetStatus {
-            pool: format!("filter:{}", self.config.spec.name),
+            dependency: Dependency::Filter(self.config.spec.name.clone()),
             target: format!("the first calls of filter `{}`", self.config.spec.name).into(),
             resolution: Resolution::Pending,
             endpoints: Vec::new(),

@@ -7,11 +7,10 @@ use flotilla_spec::{
     UpstreamTls, has_identity_placeholder,
 };
 
-use super::{EditConfig, NodeSettings, PoolSettings, StickyKey, UpstreamTlsSettings};
-
-/// Starts the pool names of authorization services, and of the servers whose keys a node lacks. The name has a second
-/// colon if only some requests need the service. No pool of a spec has a colon in its name.
-pub const AUTH_POOL_PREFIX: &str = "access:";
+use super::{
+    AuthProtocol, AuthService, Dependency, EditConfig, NodeSettings, PoolSettings, StickyKey,
+    UpstreamTlsSettings,
+};
 
 /// Address rules and authentication. A request must pass all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -70,10 +69,10 @@ impl AccessSettings {
             app_headers: route.map(|(_, route)| app_headers(app, route)).unwrap_or_default(),
             ..Self::default()
         };
-        let mut add_pool = |service: &str, pool| {
-            let route = route.map(|(name, _)| format!(":{name}")).unwrap_or_default();
-            let name = format!("{AUTH_POOL_PREFIX}{service}{route}");
-            pools.insert(name.clone(), pool);
+        let mut add_pool = |protocol, pool| {
+            let service = AuthService { protocol, route: route.map(|(name, _)| name.to_owned()) };
+            let name = Dependency::Auth(service.clone()).to_string();
+            pools.insert(name.clone(), PoolSettings { auth_service: Some(service), ..pool });
             Some(name)
         };
         if let Some(basic) = &mut this.spec.basic {
@@ -92,7 +91,7 @@ impl AccessSettings {
         if let Some(service) = &mut this.spec.forward {
             let mut pool = service_pool(app, take(&mut service.targets), service.tls.take(), node);
             pool.upstream.host = take(&mut service.host);
-            this.forward_pool = add_pool("forward", pool);
+            this.forward_pool = add_pool(AuthProtocol::Forward, pool);
             this.forward_headers = forward_headers(take(&mut service.request_headers), node);
             service.copy.iter_mut().for_each(|name| name.make_ascii_lowercase());
         }
@@ -100,7 +99,7 @@ impl AccessSettings {
             let host = authority(&service.targets, service.tls.as_ref());
             let mut pool = service_pool(app, take(&mut service.targets), service.tls.take(), node);
             (pool.upstream.protocol, pool.upstream.host) = (UpstreamProtocol::Http2, host);
-            this.ext_authz_pool = add_pool("ext_authz", pool);
+            this.ext_authz_pool = add_pool(AuthProtocol::ExtAuthz, pool);
         }
         this
     }

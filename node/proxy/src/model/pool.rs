@@ -7,7 +7,7 @@ use flotilla_spec::{
     PoolLimits, Resolve, SendProxy, Target, UpstreamHost, UpstreamOptions, UpstreamProtocol,
 };
 
-use super::{CertificateSource, DEFAULT_POOL, NodeSettings, ProxyVersion, StickyCookieConfig};
+use super::{AuthService, CertificateSource, DEFAULT_POOL, NodeSettings, ProxyVersion, StickyCookieConfig};
 use crate::certificate::select::Request;
 
 /// A group of targets, and how traffic is balanced across them.
@@ -28,6 +28,8 @@ pub struct PoolSettings {
     pub upstream: UpstreamOptions,
     pub tls: Option<UpstreamTlsSettings>,
     pub limits: PoolLimits,
+    /// Set if the targets are those of an access rule, and get no clients.
+    pub auth_service: Option<AuthService>,
 }
 
 /// TLS between the proxy and its targets.
@@ -55,6 +57,7 @@ impl Default for PoolSettings {
             upstream: UpstreamOptions::default(),
             tls: None,
             limits: PoolLimits::default(),
+            auth_service: None,
         }
     }
 }
@@ -108,6 +111,7 @@ impl PoolSettings {
             upstream,
             tls,
             limits: pool.limits.clone(),
+            auth_service: None,
         }
     }
 

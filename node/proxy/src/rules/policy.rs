@@ -15,7 +15,7 @@ use crate::{
         rate_limit::{RateLimitId, RateLimiter},
         shared::SharedLimits,
     },
-    model::{AccessSettings, AppSettings, FilterSettings, RouteSettings},
+    model::{AccessSettings, AppSettings, Dependency, FilterSettings, KeyServer, RouteSettings},
     net::ip_rules::IpAccessList,
     upstream::TargetStatus,
 };
@@ -207,7 +207,8 @@ impl Policies {
         let mut missing = Vec::from_iter(self.app.auth.iter().filter_map(of));
         for server in self.routes.iter().flatten().flat_map(|policy| &policy.auth).filter_map(of) {
             if missing.iter().all(|other| other.target != server.target) {
-                missing.push(TargetStatus { pool: format!("{}:{}", server.pool, server.target), ..server });
+                let dependency = Dependency::Keys(KeyServer::RouteJwks { url: server.target.to_string() });
+                missing.push(TargetStatus { dependency, ..server });
             }
         }
         missing.extend(self.logins.iter().flat_map(Logins::missing));

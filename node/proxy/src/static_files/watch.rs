@@ -9,11 +9,10 @@ use std::{
 use arc_swap::ArcSwap;
 
 use super::Site;
-use crate::upstream::{Resolution, TargetStatus};
-
-/// The pool under which the status of a generation lists the roots and bundles of `files` that are unchecked or unavailable.
-#[doc(hidden)]
-pub const FILES_POOL: &str = "files:";
+use crate::{
+    model::Dependency,
+    upstream::{Resolution, TargetStatus},
+};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_WHILE_FAILING: Duration = Duration::from_millis(250);
@@ -55,6 +54,6 @@ impl RootWatch {
         let resolution =
             Some(Resolution::clone(&self.state.load())).filter(|it| *it != Resolution::Resolved)?;
         let target = self.site.name().into();
-        Some(TargetStatus { pool: FILES_POOL.to_owned(), target, resolution, endpoints: Vec::new() })
+        Some(TargetStatus { dependency: Dependency::Files, target, resolution, endpoints: Vec::new() })
     }
 }

@@ -93,7 +93,7 @@ async fn unchecked_addresses_are_available_immediately_and_need_a_task_only_for_
     assert_eq!(set.available, [0, 1, 2]);
     let status = fixture.upstream.status();
     assert_eq!(status.len(), 4);
-    assert!(status.iter().all(|target| target.pool == "default"
+    assert!(status.iter().all(|target| target.dependency.pool() == Some("default")
         && target.resolution == Resolution::Resolved
         && target.endpoints[0].available == Some(true)));
     assert_eq!(fixture.tasks.len(), 1);

@@ -183,7 +183,8 @@ async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_remov
 
     let listen = start(&new, 3, &jwt).await;
     assert_eq!(status_for(listen, &token).await, 503);
-    let lacks_keys = || new.status()[0].targets.iter().any(|target| target.pool == "access:jwks");
+    let lacks_keys =
+        || new.status()[0].targets.iter().any(|target| target.dependency.to_string() == "access:jwks");
     assert!(lacks_keys());
     let saved = old.export_auth_state();
     new.import_auth_state(&saved);
@@ -259,7 +260,8 @@ async fn a_token_with_a_new_key_is_rejected_only_by_a_current_key_set() {
         // The wait for keys does not count towards this.
         config.timeouts.request = long - short;
         serve(&proxy, &config).await;
-        let has_keys = || proxy.status()[0].targets.iter().all(|target| target.pool != "access:jwks");
+        let has_keys =
+            || proxy.status()[0].targets.iter().all(|target| target.dependency.to_string() != "access:jwks");
         eventually("the first keys are fetched", has_keys).await;
         tokio::time::sleep(2 * short).await;
         assert_eq!(status_for(listen, &token()).await, expected, "{second} after {delay:?}");

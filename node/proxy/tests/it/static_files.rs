@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use flotilla_proxy::{FILES_POOL, NodeSettings, Proxy, Resolution, model::Protocol};
+use flotilla_proxy::{Dependency, NodeSettings, Proxy, Resolution, model::Protocol};
 use futures_util::StreamExt as _;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
@@ -97,7 +97,7 @@ async fn expect(listen: SocketAddr, cases: &[(&str, &str)]) {
 
 fn root_problem(proxy: &Proxy) -> Option<Resolution> {
     let mut targets = proxy.status().into_iter().flat_map(|generation| generation.targets);
-    targets.find(|target| target.pool == FILES_POOL).map(|target| target.resolution)
+    targets.find(|target| target.dependency == Dependency::Files).map(|target| target.resolution)
 }
 
 #[tokio::test]

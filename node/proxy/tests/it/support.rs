@@ -101,7 +101,7 @@ pub(crate) async fn serve_resolved(proxy: &Proxy, text: &str, generation: u64, n
     eventually("the auth services have been checked", || {
         let mut targets = proxy.status().into_iter().flat_map(|generation| generation.targets);
         targets.all(|target| {
-            !target.pool.starts_with(flotilla_proxy::AUTH_POOL_PREFIX)
+            !target.dependency.is_guard()
                 || target.resolution != flotilla_proxy::Resolution::Pending
                     && !target.has_unchecked_endpoint()
         })

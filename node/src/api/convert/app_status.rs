@@ -238,7 +238,7 @@ mod tests {
         let reported = |readiness, detail: &str, available: u32| {
             let target = TargetReport {
                 target: "10.0.0.1:80".to_owned(),
-                pool: String::new(),
+                dependency: flotilla_proxy::Dependency::Pool("default".into()),
                 resolution: Resolution::Resolved,
                 endpoints: 1,
                 available,

@@ -381,7 +381,7 @@ mod tests {
     fn a_reload_does_not_wait_for_targets_that_all_refuse_connections() {
         let target = |detail: &&str| TargetReport {
             target: "a:1".to_owned(),
-            pool: "default".to_owned(),
+            dependency: flotilla_proxy::Dependency::Pool("default".into()),
             resolution: Resolution::Resolved,
             endpoints: 1,
             available: 0,

@@ -123,7 +123,7 @@ fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
     };
     let target = |resolution, checks: &[Option<bool>]| TargetStatus {
         target: "target.example:80".into(),
-        pool: "default".to_owned(),
+        dependency: flotilla_proxy::Dependency::Pool("default".into()),
         resolution,
         endpoints: checks.iter().map(endpoint).collect(),
     };

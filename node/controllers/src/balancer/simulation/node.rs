@@ -356,7 +356,8 @@ impl Generation {
             ejected: false,
             is_terminating: false,
         };
-        let (pool, target) = ("default".to_owned(), self.target.as_str().into());
+        let (dependency, target) =
+            (flotilla_proxy::Dependency::Pool("default".into()), self.target.as_str().into());
         GenerationStatus {
             app: key.0.as_str().into(),
             generation: key.1.0,
@@ -365,7 +366,7 @@ impl Generation {
             digest: [0; 32],
             ports: Vec::new(),
             targets: vec![TargetStatus {
-                pool,
+                dependency,
                 target,
                 resolution: Resolution::Resolved,
                 endpoints: vec![endpoint],

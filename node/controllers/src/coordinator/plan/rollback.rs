@@ -39,7 +39,7 @@ pub fn abort_obstacle(
     rollback_obstacle(fleet, observed, app).or_else(|| {
         let failing = |(key, report): &(_, &GenerationReport)| {
             let targets = targets(fleet, key, report)?;
-            match targets.failing_pool() {
+            match targets.failing() {
                 Some(pool) => Some(format!("pool `{pool}` of the stable version has no usable target")),
                 None => {
                     Some(format!("the stable version lacks the files of {}", targets.missing_files().next()?))

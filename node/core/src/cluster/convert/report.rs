@@ -7,7 +7,7 @@ use std::{
 };
 
 use flotilla_api::v1;
-use flotilla_proxy::GenerationStats;
+use flotilla_proxy::{Dependency, GenerationStats};
 use flotilla_raft_store::{GenerationId, PortId};
 use flotilla_spec::AppName;
 
@@ -410,7 +410,7 @@ pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     };
     v1::TargetReport {
         target: target.target.clone(),
-        pool: target.pool.clone(),
+        pool: target.dependency.to_string(),
         resolution: resolution.into(),
         endpoints: target.endpoints,
         available: target.available,
@@ -435,7 +435,7 @@ pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage
     };
     Ok(TargetReport {
         target: target.target,
-        pool: target.pool,
+        dependency: Dependency::from_name(&target.pool),
         resolution,
         endpoints: target.endpoints,
         available: target.available,

@@ -177,7 +177,7 @@ mod tests {
     fn targets(available: u32, detail: &str) -> Generations {
         let target = TargetReport {
             target: "shop:3000".to_owned(),
-            pool: String::new(),
+            dependency: flotilla_proxy::Dependency::Pool("default".into()),
             resolution: Resolution::Resolved,
             endpoints: 2,
             available,

@@ -160,7 +160,7 @@ mod tests {
                 state: PortState::Listening,
             }],
             targets: vec![TargetStatus {
-                pool: "default".to_owned(),
+                dependency: flotilla_proxy::Dependency::Pool("default".into()),
                 target: Arc::from("10.0.0.1:80"),
                 resolution: Resolution::Resolved,
                 endpoints: Vec::new(),

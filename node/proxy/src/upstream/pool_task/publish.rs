@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     metrics,
+    model::Dependency,
     net::address::Address,
     upstream::{
         CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, NamedAddress, REQUESTS_AND_CHECK_FAIL, Rank,
@@ -233,10 +234,14 @@ impl PoolTask {
                 is_terminating,
             }
         };
+        let dependency = match &self.config.auth_service {
+            Some(service) => Dependency::Auth(service.clone()),
+            None => Dependency::Pool(self.pool.clone()),
+        };
         let targets = self.targets.iter().map(|target| {
             let is_usable = target.addresses.iter().any(|one| self.endpoints[&one.address].is_usable());
             TargetStatus {
-                pool: self.pool.clone(),
+                dependency: dependency.clone(),
                 target: target.label.clone(),
                 resolution: target.resolution.clone(),
                 endpoints: target.addresses.iter().map(|one| endpoint(target, one, is_usable)).collect(),

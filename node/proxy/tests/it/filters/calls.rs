@@ -158,5 +158,10 @@ async fn a_version_with_the_filter_of_a_draining_one_waits_for_its_first_calls()
     proxy.prepare(filtered(3)).await.unwrap();
     // The service runs on this thread, so it cannot have responded yet.
     let status = proxy.status_of(["web"]).into_iter().find(|status| status.generation == 3).unwrap();
-    assert!(status.targets.iter().any(|target| target.pool == "filter:calls"));
+    assert!(
+        status
+            .targets
+            .iter()
+            .any(|target| target.dependency == flotilla_proxy::Dependency::Filter("calls".into()))
+    );
 }

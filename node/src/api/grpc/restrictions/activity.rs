@@ -105,14 +105,14 @@ fn unavailable_pools(generations: &[GenerationStatus]) -> Vec<String> {
     let mut is_available = BTreeMap::new();
     for generation in generations.iter().filter(|generation| generation.phase == Phase::Serving) {
         for target in &generation.targets {
-            *is_available.entry((&target.pool, generation.generation)).or_insert(false) |= target
+            *is_available.entry((&target.dependency, generation.generation)).or_insert(false) |= target
                 .endpoints
                 .iter()
                 .any(|endpoint| endpoint.available != Some(false) && !endpoint.ejected);
         }
     }
     let unavailable = is_available.into_iter().filter(|(_, is_available)| !is_available);
-    unavailable.map(|((pool, _), _)| pool.clone()).collect()
+    unavailable.map(|((pool, _), _)| pool.to_string()).collect()
 }
 
 async fn query_all(call: &Call, request: PeerActivityRequest) -> Activity {
