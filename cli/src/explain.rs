@@ -98,7 +98,14 @@ mod tests {
     fn every_code_that_is_printed_is_explained() {
         let project = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut printed = BTreeSet::new();
-        for dir in ["cli/src", "node/src", "node/controllers/src", "node/core/src", "node/spec/src"] {
+        for dir in [
+            "cli/src",
+            "node/src",
+            "node/certificates/src",
+            "node/controllers/src",
+            "node/core/src",
+            "node/spec/src",
+        ] {
             collect_codes(&project.join(dir), &mut printed);
         }
         let documented: BTreeSet<String> = pages().map(|page| page.code).collect();

@@ -1,16 +1,17 @@
 //! A Flotilla cluster node. One process runs the proxy (data plane), a Raft member, the agent that applies the cluster
 //! state to the proxy, and the rollout coordinator.
 //!
-//! This crate serves the APIs and assembles the process from `flotilla-node-core` and `flotilla-node-controllers`.
+//! This crate serves the APIs and assembles the process from the other `flotilla-node-*` crates.
 //! Start with [`run`], then read `node.rs`, and `coordinator/plan.rs` and `agent/plan.rs` of the controllers.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
+use flotilla_node_certificates as certificates;
 use flotilla_node_controllers::{
-    agent, balancer, bundles, cache_purges, certificates, coordinator, discovery, health, limits,
-    oidc_sessions, restrictions, withdrawal,
+    agent, balancer, bundles, cache_purges, coordinator, discovery, health, limits, oidc_sessions,
+    restrictions, withdrawal,
 };
 #[cfg(test)]
 use flotilla_node_core::testing;

@@ -1,5 +1,5 @@
 //! The controllers of a Flotilla node. Each follows the replicated state, and drives one thing towards it: the proxy,
-//! rollouts, load balancers, certificates, limits or bans. `health` judges the result.
+//! rollouts, load balancers, limits or bans. `health` judges the result.
 //!
 //! This crate is an internal part of `flotilla-node`. Only the items that that crate exports are stable.
 
@@ -7,6 +7,7 @@
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
+use flotilla_node_certificates as certificates;
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 use flotilla_node_core::testing;
 use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
@@ -15,7 +16,6 @@ pub mod agent;
 pub mod balancer;
 pub mod bundles;
 pub mod cache_purges;
-pub mod certificates;
 pub mod coordinator;
 pub mod discovery;
 pub mod limits;

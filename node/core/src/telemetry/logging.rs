@@ -28,7 +28,9 @@ fn without_raft(filter: &str) -> String {
 fn for_all_node_crates(filter: &str) -> String {
     let modules = filter.split(',').filter_map(|directive| directive.trim().strip_prefix("flotilla_node::"));
     modules.fold(filter.to_owned(), |filter, module| {
-        format!("{filter},flotilla_node_core::{module},flotilla_node_controllers::{module}")
+        let filter = format!("{filter},flotilla_node_core::{module},flotilla_node_controllers::{module}");
+        // A module such as `certificates` is a crate of its own.
+        format!("{filter},flotilla_node_{module}")
     })
 }
 

@@ -135,7 +135,7 @@ const TESTS: &[(&str, &str, &str)] = &[
     ("domains.wait", "proxy/src/domains.rs", "a_handshake_waits_as_long_as_configured"),
     (
         "acme.order_period",
-        "controllers/src/certificates/budget/tests.rs",
+        "certificates/src/budget/tests.rs",
         "the_budget_refills_evenly_and_a_scheduled_renewal_needs_none",
     ),
     ("files.keep_hashed", "proxy/src/rules/lending.rs", "lending_ends_on_time"),
