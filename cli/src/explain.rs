@@ -104,6 +104,7 @@ mod tests {
             "node/certificates/src",
             "node/controllers/src",
             "node/core/src",
+            "node/discovery/src",
             "node/spec/src",
         ] {
             collect_codes(&project.join(dir), &mut printed);

@@ -10,12 +10,13 @@ extern crate flotilla_panics as tokio;
 
 use flotilla_node_certificates as certificates;
 use flotilla_node_controllers::{
-    agent, balancer, bundles, cache_purges, coordinator, discovery, health, limits, oidc_sessions,
-    restrictions, withdrawal,
+    agent, balancer, bundles, cache_purges, coordinator, health, limits, oidc_sessions, restrictions,
+    withdrawal,
 };
 #[cfg(test)]
 use flotilla_node_core::testing;
 use flotilla_node_core::{cluster, error, host, raft, security, telemetry};
+use flotilla_node_discovery as discovery;
 
 pub mod config;
 

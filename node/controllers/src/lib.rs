@@ -11,13 +11,13 @@ use flotilla_node_certificates as certificates;
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 use flotilla_node_core::testing;
 use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
+use flotilla_node_discovery as discovery;
 
 pub mod agent;
 pub mod balancer;
 pub mod bundles;
 pub mod cache_purges;
 pub mod coordinator;
-pub mod discovery;
 pub mod limits;
 pub mod migration;
 pub mod oidc_sessions;

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_raft_store::{ApplyApp, Change, DrainPhase, GenerationId, Member, NodeId, Step, Transition};
+use flotilla_raft_store::{
+    ApplyApp, Blob, Certificate, Change, DrainPhase, Fleet, GenerationId, Issuer, Member, NodeId, Origin,
+    Step, Timestamp, Transition,
+};
 
 use super::desired::{Services, desired};
 use crate::{
@@ -120,4 +123,19 @@ pub(crate) fn member(name: &str) -> Member {
 /// A listener on which apps share a port by host name.
 pub(crate) fn shared(port: u16, host: &str) -> String {
     format!(r#"{{"port":{port},"protocol":"http","hosts":["{host}"]}}"#)
+}
+
+pub(crate) fn set_issuer(fleet: &mut Fleet) {
+    fleet.issuer = Some(Issuer { settings: flotilla_spec::Acme::default(), account: Blob::default() }.into());
+}
+
+/// Stores a certificate for `shop.example`.
+pub(crate) fn issue(fleet: &mut Fleet) {
+    let certificate = Certificate {
+        chain: String::new(),
+        key: Blob::default(),
+        origin: Origin::Ordered,
+        since: Timestamp(5),
+    };
+    fleet.certificates.insert("shop.example".to_owned(), certificate.into());
 }

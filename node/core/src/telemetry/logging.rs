@@ -100,10 +100,12 @@ mod tests {
 
     #[test]
     fn a_filter_for_a_module_of_the_node_applies_in_any_of_its_crates() {
-        let filter = for_all_node_crates("flotilla_node::telemetry=debug,warn");
+        let filter =
+            for_all_node_crates("flotilla_node::telemetry=debug,flotilla_node::discovery=debug,warn");
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).finish();
         tracing::subscriber::with_default(subscriber, || {
             assert!(tracing::enabled!(tracing::Level::DEBUG));
+            assert!(tracing::enabled!(target: "flotilla_node_discovery::follow", tracing::Level::DEBUG));
             assert!(!tracing::enabled!(target: "flotilla_node_core::raft", tracing::Level::DEBUG));
         });
     }

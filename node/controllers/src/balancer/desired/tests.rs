@@ -195,12 +195,11 @@ fn a_node_without_an_address_is_a_problem_and_not_an_endpoint() {
 
 #[test]
 fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certificate() {
-    use flotilla_raft_store::{Blob, Certificate, Issuer, Origin, Timestamp};
+    use crate::balancer::testing::{issue, set_issuer};
     let https = r#"{"port":443,"protocol":"http","hosts":["shop.example"],"tls":{"acme":true}}"#;
     let mut scenario = Scenario::default();
     scenario.apply("web", &format!(r#""http:80", {https}, "http:8080""#), "", &NODES);
-    let issuer = Issuer { settings: flotilla_spec::Acme::default(), account: Blob::default() };
-    scenario.log.fleet.issuer = Some(issuer.into());
+    set_issuer(&mut scenario.log.fleet);
     scenario.report_assignments();
     check(&scenario, &["tcp_80", "tcp_443"], "");
     scenario.observed.reports.values_mut().for_each(|report| report.applied_index = scenario.log.fleet.index);
@@ -209,13 +208,7 @@ fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certifica
     scenario.observed.reports.remove(&N2);
     scenario.report(N3).stopping = true;
     check(&scenario, &["tcp_443", "web-443"], "n1:443 Ready");
-    let issued = Certificate {
-        chain: String::new(),
-        key: Blob::default(),
-        origin: Origin::Ordered,
-        since: Timestamp(5),
-    };
-    scenario.log.fleet.certificates.insert("shop.example".to_owned(), issued.into());
+    issue(&mut scenario.log.fleet);
     check(&scenario, &["tcp_80", "tcp_443"], "");
 }
 

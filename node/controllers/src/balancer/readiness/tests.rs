@@ -315,7 +315,7 @@ fn a_redirect_needs_no_target_and_http3_is_a_udp_port() {
 
 #[test]
 fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
-    use challenge::tests::{issue, set_issuer};
+    use crate::balancer::testing::{issue, set_issuer};
     let mut scenario = Scenario::default();
     let https = r#"{"port":443,"protocol":"http","hosts":["shop.example"],"tls":{"acme":true}}"#;
     let generation = scenario.apply("shop", https, "", &NODES);

@@ -13,7 +13,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{
+use crate::{
     Transport,
     follow::{RateLimit, Snapshot, Watcher},
 };
@@ -50,7 +50,7 @@ struct Container {
     stop_signal: i32,
 }
 
-pub(super) struct DockerWatcher {
+pub(crate) struct DockerWatcher {
     query: Query,
     containers: Containers,
     /// The Docker engine that was last queried for containers, and the stream of its events. The stream is
@@ -218,7 +218,7 @@ mod tests {
     use tokio::{io::AsyncWriteExt as _, join};
 
     use super::*;
-    use crate::discovery::{
+    use crate::{
         client::{Client, TlsSettings},
         mock_server::MockServer,
     };

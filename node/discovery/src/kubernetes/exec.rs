@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_node_core::host::{clock, program};
 use serde_json::{Value, json};
 use tokio::{
     process::Command,
@@ -17,10 +18,7 @@ use tokio::{
 };
 
 use super::kubeconfig::field;
-use crate::{
-    discovery::client::error_message,
-    host::{clock, program},
-};
+use crate::client::error_message;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum time between two runs, however many targets ask and whatever the result was.

@@ -14,9 +14,9 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tracing::{debug, warn};
 
-pub(super) use self::kubeconfig::KubernetesApi;
+pub(crate) use self::kubeconfig::KubernetesApi;
 use self::slices::{EndpointSlice, Metadata, PortInUse};
-use super::{
+use crate::{
     Transport,
     client::{Client, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT, has_status, percent_encode},
     follow::{RateLimit, Snapshot, Watcher},
@@ -35,7 +35,7 @@ const WATCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const LIST_AGE_MAX: Duration = Duration::from_secs(300);
 const PAGE_SIZE: u32 = 500;
 
-pub(super) struct KubernetesWatcher {
+pub(crate) struct KubernetesWatcher {
     api: Arc<KubernetesApi>,
     service: KubernetesService,
     transport: Transport,

@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
+use flotilla_node_core::config::Remote;
 
-use crate::{
-    config::Remote,
-    discovery::client::{Client, TlsSettings, read_file},
-};
+use crate::client::{Client, TlsSettings, read_file};
 
 /// Default Unix socket paths of Docker and Podman.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];

@@ -8,14 +8,12 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_node_core::config::KubernetesSection;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use super::exec::{Credentials, Plugin};
-use crate::{
-    config::KubernetesSection,
-    discovery::client::{Client, TlsSettings, read_file, read_text},
-};
+use crate::client::{Client, TlsSettings, read_file, read_text};
 
 /// The directory in which the kubelet keeps the token and the CA of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -23,7 +21,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const UNSUPPORTED_USER_FIELDS: [&str; 3] = ["auth-provider", "username", "as"];
 
 /// The settings for the API server, and the credential that all `k8s:` targets of a process share.
-pub(in crate::discovery) struct KubernetesApi {
+pub(crate) struct KubernetesApi {
     settings: KubernetesSection,
     credentials: Credentials,
 }
@@ -36,7 +34,7 @@ struct Access {
 }
 
 impl KubernetesApi {
-    pub(in crate::discovery) fn new(settings: KubernetesSection) -> Self {
+    pub(crate) fn new(settings: KubernetesSection) -> Self {
         Self { settings, credentials: Credentials::default() }
     }
 

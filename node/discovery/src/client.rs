@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
+use flotilla_node_core::config::Remote;
 use flotilla_proxy::upstream::one_shot::{self, ResponseBody};
 use flotilla_spec::decode_text;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -23,19 +24,17 @@ use serde::de::DeserializeOwned;
 use tokio::{net::UnixStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::config::Remote;
-
 /// Timeout for connecting to a discovery source and for its response, not counting the wait of a blocking query.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response or a watch event from a discovery source, in bytes. A larger one fails the request.
-pub(super) const RESPONSE_BYTES_MAX: usize = 32 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of characters of a server's error message that are reported.
 const MESSAGE_CHARS_MAX: usize = 400;
 
 /// The address of a discovery source's API, with the credentials for it. It does not implement `Debug`, so that the
 /// token cannot be logged.
-pub(super) struct Client {
+pub(crate) struct Client {
     address: Address,
     /// The bearer token for the API of the service discovery source.
     token: Option<String>,
@@ -49,32 +48,32 @@ enum Address {
 
 /// The TLS settings for the API of a discovery source. Certificates and keys are the contents of PEM files.
 #[derive(Default)]
-pub(super) struct TlsSettings {
+pub(crate) struct TlsSettings {
     /// The CA certificates that are trusted when connecting to a service discovery API; `None` = the system's trust
     /// store.
-    pub(super) ca: Option<Vec<u8>>,
+    pub(crate) ca: Option<Vec<u8>>,
     /// The client certificate chain and private key, in PEM, for mTLS to the API of a service discovery source.
-    pub(super) identity: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
     /// The name that the service discovery server's TLS certificate must have; `None` = the host of the URL.
-    pub(super) server_name: Option<String>,
+    pub(crate) server_name: Option<String>,
 }
 
 /// A response from a discovery source with a status other than 200.
 #[derive(Debug, thiserror::Error)]
 #[error("{status}: {message}")]
-pub(super) struct StatusError {
-    pub(super) status: StatusCode,
+pub(crate) struct StatusError {
+    pub(crate) status: StatusCode,
     message: String,
     retry_after: Duration,
 }
 
 impl Client {
-    pub(super) fn unix(socket: PathBuf) -> Self {
+    pub(crate) fn unix(socket: PathBuf) -> Self {
         Self { address: Address::Unix(socket), token: None }
     }
 
     /// Creates a client for an `http://`, `https://` or `unix://` URL. May block while it reads the system's trust store.
-    pub(super) fn new(url: &str, tls: TlsSettings, token: Option<String>) -> anyhow::Result<Self> {
+    pub(crate) fn new(url: &str, tls: TlsSettings, token: Option<String>) -> anyhow::Result<Self> {
         if let Some(socket) = url.strip_prefix("unix://") {
             return Ok(Self { address: Address::Unix(socket.into()), token });
         }
@@ -89,7 +88,7 @@ impl Client {
 
     /// Sends a GET request and parses the JSON response. `wait` is how long the server may hold the request. A status
     /// other than 200 is a [`StatusError`].
-    pub(super) async fn get<T: DeserializeOwned>(
+    pub(crate) async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         wait: Duration,
@@ -103,7 +102,7 @@ impl Client {
     }
 
     /// Sends a GET request whose response is a stream. A status other than 200 is a [`StatusError`].
-    pub(super) async fn stream(&self, path: &str) -> anyhow::Result<ResponseBody> {
+    pub(crate) async fn stream(&self, path: &str) -> anyhow::Result<ResponseBody> {
         Ok(timeout(RESPONSE_TIMEOUT, self.send(path)).await.map_err(|_| anyhow!("timed out"))??.into_body())
     }
 
@@ -182,27 +181,27 @@ impl TlsSettings {
 }
 
 /// Whether a request to a discovery source failed with this HTTP status.
-pub(super) fn has_status(error: &anyhow::Error, status: StatusCode) -> bool {
+pub(crate) fn has_status(error: &anyhow::Error, status: StatusCode) -> bool {
     error.downcast_ref::<StatusError>().is_some_and(|error| error.status == status)
 }
 
 /// How long the source has asked to be left alone, in the response that caused `error`.
-pub(super) fn retry_after(error: &anyhow::Error) -> Duration {
+pub(crate) fn retry_after(error: &anyhow::Error) -> Duration {
     error.downcast_ref::<StatusError>().map_or(Duration::ZERO, |error| error.retry_after)
 }
 
 /// Percent-encodes a value for a query string (RFC 3986 §2.1).
-pub(super) fn percent_encode(value: &str) -> impl fmt::Display {
+pub(crate) fn percent_encode(value: &str) -> impl fmt::Display {
     utf8_percent_encode(value, NON_ALPHANUMERIC)
 }
 
 /// Reads a file with credentials or settings for a service discovery source. The error includes the file's path.
-pub(super) fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("failed to read {}", path.display()))
 }
 
 /// Reads a text file, such as a token, without its byte order mark and trailing newline. The file must not be empty.
-pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
     let text = decode_text(&read_file(path)?).ok().map(|text| text.trim_end().to_owned());
     text.filter(|text| !text.is_empty())
         .with_context(|| format!("{} is empty or not a text file", path.display()))
@@ -210,7 +209,7 @@ pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
 
 /// Returns the message in the body of an error response as one short line, with the authentication `token` redacted.
 /// Kubernetes and Docker send JSON with a `message`, and Consul sends text.
-pub(super) fn error_message(body: &[u8], token: Option<&str>) -> String {
+pub(crate) fn error_message(body: &[u8], token: Option<&str>) -> String {
     let json = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
     let text = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(body), Into::into);
     let text = token.map_or_else(|| text.to_string(), |token| text.replace(token, "[redacted]"));

@@ -9,7 +9,7 @@ use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_spec::ConsulService;
 use serde::Deserialize;
 
-use crate::discovery::follow::Snapshot;
+use crate::follow::Snapshot;
 
 /// The key in the metadata of a Consul service or node that holds its zone.
 const ZONE_KEY: &str = "zone";

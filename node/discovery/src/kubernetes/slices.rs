@@ -9,7 +9,7 @@ use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_spec::{KubernetesPort, KubernetesService};
 use serde::Deserialize;
 
-use crate::discovery::{Transport, follow::Snapshot};
+use crate::{Transport, follow::Snapshot};
 
 /// The fields of a `discovery.k8s.io/v1` `EndpointSlice` that discovery uses. The API sends empty lists as null.
 #[derive(Debug, Deserialize)]

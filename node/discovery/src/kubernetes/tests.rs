@@ -1,13 +1,11 @@
 //! Tests the Kubernetes list and watch protocol against a scripted API server.
 
+use flotilla_node_core::config::KubernetesSection;
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, join};
 
 use super::*;
-use crate::{
-    config::KubernetesSection,
-    discovery::{client::retry_after, mock_server::MockServer},
-};
+use crate::{client::retry_after, mock_server::MockServer};
 
 /// The end of the URL that lists the Kubernetes `EndpointSlices` of the Service `web`.
 const LIST: &str = "service-name%3Dweb&limit=500";

@@ -21,18 +21,19 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-pub(super) use self::connections::ConsulAgent;
+pub(crate) use self::connections::ConsulAgent;
+use flotilla_node_core::config::ConsulSection;
+
 use self::{
     connections::Subscription,
     instances::{HostNames, Instance, Node},
     recent::{GRACE_PERIOD, RecentInstances},
 };
-use super::{
+use crate::{
     Transport,
     client::{Client, TlsSettings, percent_encode, read_file, read_text},
     follow::{RateLimit, Snapshot, Watcher},
 };
-use crate::config::ConsulSection;
 
 mod connections;
 mod instances;
@@ -57,7 +58,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of host names of Consul instances that are resolved concurrently.
 const LOOKUPS_MAX: usize = 64;
 
-pub(super) struct ConsulWatcher {
+pub(crate) struct ConsulWatcher {
     agent: Arc<ConsulAgent>,
     service: ConsulService,
     subscription: Subscription,
@@ -384,7 +385,7 @@ mod tests {
     use tokio::join;
 
     use super::*;
-    use crate::discovery::mock_server::MockServer;
+    use crate::mock_server::MockServer;
 
     #[test]
     fn tls_is_off_only_if_the_variable_is_unset_or_false() {

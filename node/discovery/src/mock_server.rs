@@ -5,20 +5,20 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-pub(super) struct MockServer(TcpListener);
+pub(crate) struct MockServer(TcpListener);
 
 impl MockServer {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://{}", self.0.local_addr().unwrap())
     }
 
     /// Accepts one HTTP request, asserts that its request target ends with `suffix`, and replies with `HTTP/1.1 `
     /// followed by `response`. The response body ends when the returned connection is dropped.
-    pub(super) async fn respond(&self, suffix: &str, response: &str) -> TcpStream {
+    pub(crate) async fn respond(&self, suffix: &str, response: &str) -> TcpStream {
         let mut stream = BufReader::new(self.0.accept().await.unwrap().0);
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_node_core::config::ConsulSection;
 use serde::de::IgnoredAny;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, watch},
@@ -19,7 +20,7 @@ use tokio::{
 };
 
 use super::{QUERY_INTERVAL_MIN, WAIT, datacenter_parameter, get, load_client};
-use crate::{config::ConsulSection, discovery::follow::RateLimit};
+use crate::follow::RateLimit;
 
 /// Maximum number of Consul targets that have their own blocking query. Further targets share a [`ChangeFeed`].
 const DEDICATED_MAX: usize = 32;
@@ -37,7 +38,7 @@ const CHANGE_PATHS: [&str; 2] =
     ["/v1/catalog/services?", "/v1/health/state/any?filter=CheckID%3D%3D%22-%22&"];
 
 /// The settings for the Consul agent, and the connections to it that all `consul:` targets of a process share.
-pub(in crate::discovery) struct ConsulAgent {
+pub(crate) struct ConsulAgent {
     pub(super) settings: ConsulSection,
     /// Limits how many Consul upstream targets have their own blocking query, each of which occupies a connection to
     /// the Consul agent. Each such target holds one permit.
@@ -69,7 +70,7 @@ pub(super) struct ChangeFeed {
 }
 
 impl ConsulAgent {
-    pub(in crate::discovery) fn new(settings: ConsulSection) -> Self {
+    pub(crate) fn new(settings: ConsulSection) -> Self {
         Self { settings, dedicated: Arc::new(Semaphore::new(DEDICATED_MAX)), feeds: Mutex::default() }
     }
 

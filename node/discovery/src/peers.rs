@@ -13,6 +13,7 @@ use std::{
 };
 
 use flotilla_api::v1::CanvassRequest;
+use flotilla_node_core::raft::peer::{Connector, Peers, channel::PeerChannel};
 use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_raft_store::{LastKnownGood, NodeId};
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
@@ -21,8 +22,6 @@ use tonic::{
     Request,
     metadata::{MetadataMap, MetadataValue},
 };
-
-use crate::raft::peer::{Connector, Peers, channel::PeerChannel};
 
 const METADATA_KEY: &str = "flotilla-endpoints-bin";
 /// Further endpoints are left out, because HTTP/2 headers are limited to 16 KiB, in Base64.
@@ -63,15 +62,15 @@ pub fn respond(request: &MetadataMap, response: &mut MetadataMap) -> Option<()> 
 }
 
 /// One watcher's entry among the answers that other nodes can query.
-pub(super) struct SharedAnswer((String, u64));
+pub(crate) struct SharedAnswer((String, u64));
 
 impl SharedAnswer {
-    pub(super) fn new(target: String) -> Self {
+    pub(crate) fn new(target: String) -> Self {
         Self((target, rand::random()))
     }
 
     /// `None` = the source has not confirmed the endpoints in use.
-    pub(super) fn set(&self, found: Option<Vec<DiscoveredEndpoint>>) {
+    pub(crate) fn set(&self, found: Option<Vec<DiscoveredEndpoint>>) {
         match found {
             Some(found) => lock(&CONFIRMED).insert(self.0.clone(), found),
             None => lock(&CONFIRMED).remove(&self.0),
@@ -79,7 +78,7 @@ impl SharedAnswer {
     }
 
     /// Returns the endpoints according to the other nodes.
-    pub(super) async fn fetch(&self) -> Option<Vec<DiscoveredEndpoint>> {
+    pub(crate) async fn fetch(&self) -> Option<Vec<DiscoveredEndpoint>> {
         let (peers, nodes) = choose_peers()?;
         let queries: FuturesUnordered<_> =
             nodes.into_iter().map(|node| self.fetch_from(&peers, node)).collect();

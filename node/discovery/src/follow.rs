@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use flotilla_node_core::telemetry::metrics;
 use flotilla_proxy::{DiscoveredEndpoint, Endpoints};
 use flotilla_spec::Family;
 use tokio::{
@@ -11,12 +12,11 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{
+use crate::{
     DOCKER, Transport,
     client::{StatusError, retry_after},
     peers::SharedAnswer,
 };
-use crate::telemetry::metrics;
 
 /// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -29,10 +29,10 @@ const BACKOFF_RESET: Duration = Duration::from_secs(30);
 static PINGS: Semaphore = Semaphore::const_new(8);
 
 /// The endpoints of a target according to its discovery source, or the reason why the target has none.
-pub(super) type Snapshot = Result<Vec<DiscoveredEndpoint>, String>;
+pub(crate) type Snapshot = Result<Vec<DiscoveredEndpoint>, String>;
 
 /// Watches the endpoints of one target in a service discovery source.
-pub(super) trait Watcher: Sized + Send + 'static {
+pub(crate) trait Watcher: Sized + Send + 'static {
     /// The name of the discovery source in targets, logs and metrics.
     const SOURCE: &'static str;
     /// The type of the node's settings for this service discovery source.
@@ -74,7 +74,7 @@ pub(super) trait Watcher: Sized + Send + 'static {
 }
 
 /// Reports the discovered endpoints of `target` to the proxy, until the future is dropped.
-pub(super) async fn follow<W: Watcher>(
+pub(crate) async fn follow<W: Watcher>(
     watcher: W,
     settings: W::Settings,
     target: String,
@@ -212,14 +212,14 @@ impl Backoff {
 /// Enforces a minimum interval between the starts of two requests to a service discovery source. If a request takes
 /// longer than that interval, the next one is not delayed.
 #[derive(Default)]
-pub(super) struct RateLimit {
+pub(crate) struct RateLimit {
     next_at: Option<Instant>,
 }
 
 impl RateLimit {
     /// Waits until the next request to the service discovery source may start, and delays the one after it until
     /// `interval` has passed.
-    pub(super) async fn acquire(&mut self, interval: Duration) {
+    pub(crate) async fn acquire(&mut self, interval: Duration) {
         if let Some(at) = self.next_at {
             sleep_until(at).await;
         }

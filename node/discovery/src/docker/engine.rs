@@ -17,7 +17,7 @@ use super::{
     Containers,
     endpoints::{ContainerDetails, Query},
 };
-use crate::discovery::client::{Client, has_status, percent_encode};
+use crate::client::{Client, has_status, percent_encode};
 
 pub(super) struct Engine {
     client: Client,

@@ -5,8 +5,13 @@
 //! endpoints never enter the Raft log and discovery needs no quorum. Only a node that has started without its source
 //! queries its `peers`.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{future::ready, sync::Arc};
 
+use flotilla_node_core::config::Config;
 use flotilla_proxy::{Endpoints, Source, Sources};
 use futures_util::future::BoxFuture;
 
@@ -16,7 +21,6 @@ use self::{
     follow::{Watcher, follow},
     kubernetes::{KubernetesApi, KubernetesWatcher},
 };
-use crate::config::Config;
 
 mod client;
 mod consul;
@@ -28,11 +32,11 @@ mod mock_server;
 pub mod peers;
 
 /// Name of the service discovery source for Docker containers. An embedding program may replace this source.
-pub(crate) const DOCKER: &str = "docker";
+pub const DOCKER: &str = "docker";
 
 /// Registers the built-in service discovery sources. Without a node configuration, they use only environment variables
 /// and do not cache endpoints on disk.
-pub(crate) fn register(sources: &mut Sources, config: Option<&Config>) {
+pub fn register(sources: &mut Sources, config: Option<&Config>) {
     config.inspect(|config| sources.store_in(config.data_dir.join("discovery")));
     let (kubernetes, consul) =
         config.map(|config| (config.kubernetes.clone(), config.consul.clone())).unwrap_or_default();
