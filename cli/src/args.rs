@@ -4,7 +4,7 @@ use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
 use crate::{
     app, audit, balancer, ban, bench, cert, check, cluster, complete, completion, context, debug, dev,
-    events, explain, globals::RawGlobalArgs, lb, logs, man, node, proxy, rollout, secret, status, sync, tap,
+    events, explain, globals::RawGlobalArgs, logs, man, node, proxy, rollout, secret, status, sync, tap,
     target, team, top, whoami,
 };
 
@@ -110,15 +110,6 @@ pub(crate) enum CliCommand {
   flotilla balancer export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -s reload'"
     )]
     Balancer(balancer::BalancerCommand),
-    /// Export configuration for a load balancer that the fleet cannot connect to
-    #[command(
-        subcommand,
-        hide = true,
-        after_help = "Examples:
-  flotilla balancer export haproxy > haproxy.cfg
-  flotilla balancer export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -s reload'"
-    )]
-    Lb(lb::LbCommand),
     Status(status::Args),
     Dashboard(crate::dashboard::Args),
     Top(top::Args),

@@ -3,6 +3,7 @@
 mod activate;
 mod add;
 mod describe;
+mod export;
 mod list;
 mod remove;
 
@@ -30,7 +31,7 @@ pub(crate) enum BalancerCommand {
     Add(add::AddCommand),
     Activate(activate::Args),
     Remove(remove::Args),
-    Export(crate::lb::Args),
+    Export(export::Args),
 }
 
 pub(crate) fn run(command: BalancerCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -39,7 +40,7 @@ pub(crate) fn run(command: BalancerCommand, globals: &GlobalArgs) -> Result<Exit
         BalancerCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
         BalancerCommand::Add(command) => globals.block_on(add::run(command, globals)),
         BalancerCommand::Activate(args) => globals.block_on(activate::run(args, globals)),
-        BalancerCommand::Export(args) => crate::lb::run(crate::lb::LbCommand::Export(args), globals),
+        BalancerCommand::Export(args) => globals.block_on(export::run(args, globals)),
         BalancerCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
     }
 }

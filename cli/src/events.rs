@@ -1,4 +1,4 @@
-//! `flotilla events`: prints the fleet's event log. `flotilla rollout events APP` is its former name for one app.
+//! `flotilla events`: prints the fleet's event log.
 
 use std::time::Duration;
 
@@ -35,24 +35,6 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Args {
     /// Show only the events of this app
     app: Option<String>,
-    #[command(flatten)]
-    which: EventOptions,
-}
-
-/// Show the events of an app: each step of its rollouts, with the reason
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
-  flotilla events web
-  flotilla events web -f --since 10m")]
-pub(crate) struct AppEventsArgs {
-    /// Name of the app
-    app: String,
-    #[command(flatten)]
-    which: EventOptions,
-}
-
-#[derive(Debug, clap::Args)]
-struct EventOptions {
     /// Keep running and show new events as they happen
     #[arg(short, long)]
     follow: bool,
@@ -62,17 +44,10 @@ struct EventOptions {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    show(args.app.unwrap_or_default(), &args.which, globals).await
-}
-
-pub(crate) async fn run_for_app(args: AppEventsArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    show(args.app, &args.which, globals).await
-}
-
-async fn show(app: String, options: &EventOptions, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let since_ms = options.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-    let request = WatchEventsRequest { app, after: 0, since_ms, follow: options.follow };
-    if options.follow {
+    let since_ms = args.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
+    let request =
+        WatchEventsRequest { app: args.app.unwrap_or_default(), after: 0, since_ms, follow: args.follow };
+    if args.follow {
         return follow(request, globals).await;
     }
     let client = globals.client();

@@ -41,7 +41,6 @@ mod dev;
 mod domain;
 mod events;
 mod explain;
-mod lb;
 mod list_file;
 mod logs;
 mod man;
@@ -58,8 +57,8 @@ mod top;
 mod version;
 mod whoami;
 
-// For nodes of released versions.
-mod compat;
+// Hints for the spellings of earlier releases.
+mod migration;
 
 // Output: rendering, errors and exit codes.
 mod codes;
@@ -104,6 +103,7 @@ pub fn main() -> ExitCode {
     let cli = match args::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
+            let error = migration::suggest_new_name(error, &Vec::from_iter(std::env::args_os()));
             // clap's message may quote only part of an argument, too little to detect a private key in it, so search
             // the arguments themselves.
             let has_key =
@@ -183,7 +183,6 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
         CliCommand::Cache(command) => globals.block_on(cache::run(command, globals)),
         CliCommand::Sync(args) => globals.block_on(sync::run(args, globals)),
         CliCommand::Balancer(command) => balancer::run(command, globals),
-        CliCommand::Lb(command) => lb::run(command, globals),
         CliCommand::Domain(command) => globals.block_on(domain::run(command, globals)),
         CliCommand::Cert(command) => globals.block_on(cert::run(command, globals)),
         CliCommand::Team(command) => globals.block_on(team::run(*command, globals)),

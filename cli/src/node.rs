@@ -1,7 +1,6 @@
 //! `flotilla node …`: runs, lists, drains and removes nodes.
 
 pub(crate) mod change_state;
-mod check;
 mod cordon;
 mod describe;
 mod diff;
@@ -41,8 +40,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     Run(Box<RunArgs>),
-    #[command(hide = true)]
-    Check(check::Args),
     List(list::Args),
     Describe(describe::Args),
     Cordon(cordon::Args),
@@ -125,10 +122,6 @@ enum LogFormatArg {
 pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     match command {
         NodeCommand::Run(args) => run_node(*args).inspect_err(exit_soon),
-        NodeCommand::Check(args) => {
-            let CheckReport { summary, problems, notes } = flotilla_node::check(&args.file);
-            check::print_report(&args, &check::CheckReport { summary, problems, notes }, globals)
-        }
         NodeCommand::List(args) => globals.block_on(list::run(args, globals)),
         NodeCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
         NodeCommand::Cordon(args) => globals.block_on(cordon::run(args, globals)),

@@ -80,9 +80,7 @@ fn write_command(command: &Command, heading: &str, text: &mut String) {
         let _infallible = write!(text, "`{usage}`\n\n");
     }
     let own = |arg: &&Arg| !arg.is_global_set() && !arg.is_hide_set() && arg.get_id() != "help";
-    let is_current =
-        |arg: &&Arg| !arg.get_help().is_some_and(|help| help.to_string().starts_with("Former name"));
-    let own: Vec<&Arg> = command.get_arguments().filter(own).filter(is_current).collect();
+    let own: Vec<&Arg> = command.get_arguments().filter(own).collect();
     if !own.is_empty() {
         write_argument_table(&own, text);
     }

@@ -8,7 +8,6 @@ use clap::Subcommand;
 use flotilla_api::v1::steer_rollout_request::Word;
 
 use crate::{
-    events,
     exit::{Exit, Failure},
     globals::GlobalArgs,
 };
@@ -21,8 +20,6 @@ pub(crate) enum RolloutCommand {
     Resume(control::ResumeArgs),
     Promote(control::PromoteArgs),
     Abort(control::AbortArgs),
-    #[command(hide = true)]
-    Events(events::AppEventsArgs),
 }
 
 pub(crate) fn run(command: RolloutCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -42,6 +39,5 @@ pub(crate) fn run(command: RolloutCommand, globals: &GlobalArgs) -> Result<Exit,
         RolloutCommand::Abort(args) => {
             globals.block_on(control::run(args.target, Word::Abort, args.force, globals))
         }
-        RolloutCommand::Events(args) => globals.block_on(events::run_for_app(args, globals)),
     }
 }

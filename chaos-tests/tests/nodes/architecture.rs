@@ -209,7 +209,7 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "they run at the start or the end of the process, or in the CLI",
-        "core/src/compat core/src/config core/src/config/check core/src/config/files core/src/config/paths core/src/host/local_socket
+        "core/src/config core/src/config/check core/src/config/files core/src/config/paths core/src/host/local_socket
          src/node src/node/start src/node/upgrade/control_socket
          src/node/upgrade/executable_path src/node/upgrade/supervisor src/standalone",
     ),

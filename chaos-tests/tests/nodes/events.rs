@@ -96,7 +96,7 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     wait_for_event(&fleet, others[0], &format!("node {name} is up again after ")).await;
     for node in 0..3 {
         eventually(&format!("node {node} lists both rollouts"), SOON, async || {
-            let messages = list_events(&fleet, node, &["rollout", "events", "web"]).await?;
+            let messages = list_events(&fleet, node, &["events", "web"]).await?;
             let has = |what: &str| messages.iter().any(|message| message.contains(what));
             let all = ["version 1 accepted", "version 2 accepted", " receives 100 % of the traffic on "]
                 .into_iter()
@@ -111,5 +111,5 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
         })
         .await;
     }
-    fleet.cli(["rollout", "events", "wbe"]).await.assert_exit(6).assert_contains("did you mean `web`?");
+    fleet.cli(["events", "wbe"]).await.assert_exit(6).assert_contains("did you mean `web`?");
 }

@@ -77,7 +77,6 @@ async fn assert_disk_failure_reported(fleet: &TestFleet) {
     assert!(text.contains("disk: "), "{text}");
     let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_store_writable 0"), "{metrics}");
-    assert!(metrics.contains("flotilla_store_takes_changes 0"), "{metrics}");
     fleet.cli_at(0, ["check"]).await.assert_exit(1).assert_contains("cannot apply changes");
     // The node knows at most its own ports, so it forwards the request, or fails until it has heard from the leader.
     let ports = eventually("the node knows the leader", SOON, async || {

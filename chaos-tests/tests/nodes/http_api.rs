@@ -235,7 +235,7 @@ async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
         if serial.is_empty() { Err(all.to_string()) } else { Ok((one, serial)) }
     })
     .await;
-    let root = get(at, "/v1/authority");
+    let root = get(at, "/v1/ca");
     assert!(root["certificate"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"), "{root}");
     send_json(at, "POST", "/v1/certificates/web.internal/renew", &json!({}));
     eventually("the certificate is renewed", SOON, async || {

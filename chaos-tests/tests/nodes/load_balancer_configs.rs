@@ -142,10 +142,10 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     let fleet = start_fleet().await;
     fleet.cli(["app", "apply", "-f", shipped_file("web.toml").to_str().unwrap()]).await.assert_exit(0);
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
-    // The configurations from `lb export` must work as well as the shipped ones.
+    // The configurations from `balancer export` must work as well as the shipped ones.
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", format, "--app", "web", "--file", &file]).await.assert_exit(0);
+        fleet.cli(["balancer", "export", format, "--app", "web", "--file", &file]).await.assert_exit(0);
         file
     };
     let with_module = |file: &str| {

@@ -71,7 +71,7 @@ async fn load_balancers_get_the_address_of_an_advertised_name_that_appears_late_
     for ip in ["127.0.0.9", "127.0.0.10"] {
         fs::write("/mnt/hosts", format!("{ip} n1.test\n")).unwrap();
         eventually(&format!("the export has {ip}"), SOON, async || {
-            let export = cli.run(["lb", "export", "haproxy"]).await;
+            let export = cli.run(["balancer", "export", "haproxy"]).await;
             if export.stdout.contains(&format!("{ip}:8080")) { Ok(()) } else { Err(export.to_string()) }
         })
         .await;

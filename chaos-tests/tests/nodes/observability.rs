@@ -142,7 +142,7 @@ impl Prometheus {
         assert_ne!(settings, quick);
         fs::write(directory.join("prometheus.yaml"), quick).unwrap();
         let nodes = directory.join("nodes.json").to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", "prometheus-sd", "--file", &nodes]).await.assert_exit(0);
+        fleet.cli(["balancer", "export", "prometheus-sd", "--file", &nodes]).await.assert_exit(0);
         let address = SocketAddr::from((fleet.spare_address(0), 9090));
         let log = fs::File::create(directory.join("log")).unwrap();
         let process = Command::new(program)

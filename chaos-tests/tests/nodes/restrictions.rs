@@ -1,5 +1,5 @@
 //! Tests client bans, app pauses and maintenance mode on real nodes, including nodes that are down, frozen, newly
-//! joined, of an older version or upgraded.
+//! joined or upgraded.
 
 use std::{
     io,

@@ -95,7 +95,7 @@ async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_whe
     wait_for_metric(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 3").await;
     assert!(logged_decision(&fleet, " connections, with a target of 10 per replica"));
     eventually("both decisions are recorded as events", SOON, async || {
-        let output = fleet.cli(["rollout", "events", "web"]).await;
+        let output = fleet.cli(["events", "web"]).await;
         let has_event = |what: &str| output.stdout.contains(what);
         if has_event(shortage) && has_event("scales from ") { Ok(()) } else { Err(output) }
     })

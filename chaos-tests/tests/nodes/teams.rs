@@ -144,7 +144,7 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
         let stdout = viewer.run(&format!("{command} -o json")).await.assert_exit(0).stdout;
         assert!(stdout.contains("web") && !stdout.contains("bank"), "{command}: {stdout}");
     }
-    for command in ["app describe", "app get", "app history", "rollout status", "rollout events", "logs"] {
+    for command in ["app describe", "app get", "app history", "rollout status", "events", "logs"] {
         viewer.run(&format!("{command} bank")).await.assert_exit(6);
     }
 

@@ -36,28 +36,24 @@ pub(crate) struct Args {
     /// Create an insecure cluster, without mTLS: anyone who can reach its nodes has full access
     #[arg(long)]
     insecure: bool,
-    /// Former name of --insecure
-    #[arg(long)]
-    open: bool,
     /// How long the nodes in the first node's `[join]` addresses may join without an invitation; 0s disables this
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration, conflicts_with_all = ["insecure", "open"])]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration, conflicts_with = "insecure")]
     join_window: Duration,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let key = UserKey::generate()?;
-    let is_insecure = args.insecure || args.open;
     let request = InitRequest {
         name: args.name.clone(),
-        open: is_insecure,
-        public_key: if is_insecure { Vec::new() } else { key.public_key_der() },
+        open: args.insecure,
+        public_key: if args.insecure { Vec::new() } else { key.public_key_der() },
         join_window_ms: Some(u64::try_from(args.join_window.as_millis()).unwrap_or(u64::MAX)),
     };
     let client = Client::for_joining_node(globals.addresses());
     let init = async |channel| cluster(channel).init(request.clone()).await;
     let reply = match client.call_first_node(globals.request_timeout(), init).await {
         Err(failure) if failure.code.as_deref() == Some(ALREADY_MEMBER) => {
-            let trust = if is_insecure { "open" } else { "closed" };
+            let trust = if args.insecure { "open" } else { "closed" };
             let existing = own_cluster(&client, globals).await;
             let existing = existing.filter(|status| status.name == args.name && status.trust == trust);
             return report_existing(&existing.ok_or(failure)?, globals);

@@ -230,16 +230,11 @@ fn the_error_identifies_an_admin_port_or_another_http_server() {
 }
 
 #[test]
-fn aliases_and_former_commands_work_but_help_shows_one_of_each() {
+fn aliases_work_but_help_shows_one_of_each() {
     let listed: Vec<String> = subcommands(&[]).iter().map(|path| path.join(" ")).collect();
-    for (other, shown) in [
-        ("app ls", "app list"),
-        ("app rm", "app delete"),
-        ("cluster user rm", "cluster user remove"),
-        ("lb export", "balancer export"),
-        ("rollout events", "events"),
-        ("node check", "check"),
-    ] {
+    for (other, shown) in
+        [("app ls", "app list"), ("app rm", "app delete"), ("cluster user rm", "cluster user remove")]
+    {
         assert!(
             listed.iter().any(|path| path == shown) && listed.iter().all(|path| path != other),
             "{other}"
@@ -247,4 +242,19 @@ fn aliases_and_former_commands_work_but_help_shows_one_of_each() {
         let arguments: Vec<&str> = other.split(' ').chain(["--help"]).collect();
         assert_eq!(run(&arguments).status.code(), Some(0), "{other}");
     }
+}
+
+#[test]
+fn a_name_of_an_earlier_release_is_a_usage_error_that_suggests_the_new_one() {
+    for (old, new) in [
+        ("lb export haproxy", "flotilla balancer"),
+        ("rollout events web", "flotilla events APP"),
+        ("node check -f node.toml", "flotilla check --pre"),
+        ("cluster init --open", "--insecure"),
+    ] {
+        let output = run(&Vec::from_iter(old.split(' ')));
+        assert_eq!(output.status.code(), Some(2), "{old}");
+        assert!(stderr(&output).contains(&format!("did you mean `{new}`?")), "{}", stderr(&output));
+    }
+    assert!(!stderr(&run(&["app", "check"])).contains("--pre"));
 }

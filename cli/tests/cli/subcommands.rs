@@ -294,7 +294,7 @@ async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
         ..Script::default()
     };
     let fleet = FakeFleet::start(script).await;
-    let output = run(&[&fleet], &["rollout", "events", "web", "--since", "1h", "-o", "json"]).await;
+    let output = run(&[&fleet], &["events", "web", "--since", "1h", "-o", "json"]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     let document: Value = serde_json::from_str(&output.stdout).unwrap();
     let event = serde_json::json!({

@@ -355,7 +355,7 @@ impl ConfigFile {
         })?;
         let file: Self =
             toml::from_str(&text).with_context(|| format!("failed to parse {}", path.display()))?;
-        Ok(file.with_paths_relative_to(path))
+        file.with_paths_relative_to(path).map_err(|problem| anyhow::anyhow!("{}: {problem}", path.display()))
     }
 
     /// Returns the directory for the node's Raft log and state.

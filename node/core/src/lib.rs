@@ -21,7 +21,5 @@ pub mod raft;
 
 pub mod cluster;
 
-mod compat;
-
 #[cfg(any(test, fuzzing, feature = "testing"))]
 pub mod testing;

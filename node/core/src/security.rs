@@ -27,7 +27,6 @@ pub mod oidc_users;
 pub mod preauth_limits;
 pub mod recovery;
 pub mod roles;
-#[doc(hidden)]
 pub mod rpcs;
 pub(crate) mod seal;
 pub mod secret_files;
@@ -43,7 +42,7 @@ pub(crate) use credentials::{ClientTls, TlsMode};
 pub use identity::digest as key_digest;
 use identity::{Identity, NodeSecret};
 pub use seal::DataKey;
-pub use secret_files::{DecryptedSecrets, PREFIX, check_certificate, remove_stale_links};
+pub use secret_files::{DecryptedSecrets, PREFIX, check_certificate};
 pub use tokens::expiry;
 
 /// Whether the bytes are a public key of the type that nodes and users have (P-256).

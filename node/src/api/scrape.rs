@@ -64,9 +64,7 @@ fn observe(control: &ControlPlane) {
         }
     }
     gauge!("flotilla_store_free_bytes").set(replica.store.free_bytes().unwrap_or(0) as f64);
-    let writable = flag(!replica.disk().is_unwritable);
-    gauge!("flotilla_store_writable").set(writable);
-    gauge!("flotilla_store_takes_changes").set(writable);
+    gauge!("flotilla_store_writable").set(flag(!replica.disk().is_unwritable));
     gauge!("flotilla_store_size_bytes").set(replica.store.size_bytes().unwrap_or(0) as f64);
     let fleet = replica.fleet();
     for name in fleet.balancers.keys().filter(|_| replica.leader_term().is_some()) {

@@ -234,7 +234,6 @@ impl Node {
         self.spawn("upgrades", upgrade::control_socket::run(config.data_dir.clone(), self.upgrades.events()));
         let policies = upgrade::client_ca_sync::publish(config.data_dir.clone(), self.shared.proxy.clone());
         self.spawn("client policies", policies);
-        security::remove_stale_links(&config.data_dir);
         info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
         Ok(())
     }

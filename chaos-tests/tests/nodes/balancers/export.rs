@@ -1,4 +1,4 @@
-//! Tests the output of `flotilla lb export` with the load balancers that consume it.
+//! Tests the output of `flotilla balancer export` with the load balancers that consume it.
 
 use std::{
     fs,
@@ -93,7 +93,7 @@ async fn exported_configs_are_accepted_by_their_load_balancers() {
     let (fleet, _echo) = fleet_with_web().await;
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", format, "--file", &file]).await.assert_exit(0);
+        fleet.cli(["balancer", "export", format, "--file", &file]).await.assert_exit(0);
         let text = std::fs::read_to_string(&file).unwrap();
         for node in fleet.nodes() {
             assert!(text.contains(&node.cluster_address().ip().to_string()), "{}: {text}", node.name());
@@ -107,7 +107,11 @@ async fn exported_configs_are_accepted_by_their_load_balancers() {
     assert_eq!(services["items"][0]["endpoints"][2]["state"], "ready", "{services:#}");
     let nodes: serde_json::Value = serde_json::from_str(&export("prometheus-sd", "sd.json").await.1).unwrap();
     assert_eq!(nodes[1]["labels"]["node"], "n2", "{nodes:#}");
-    fleet.cli(["lb", "export", "json", "--app", "nobody"]).await.assert_exit(6).assert_contains("nobody");
+    fleet
+        .cli(["balancer", "export", "json", "--app", "nobody"])
+        .await
+        .assert_exit(6)
+        .assert_contains("nobody");
 }
 
 #[tokio::test]
@@ -129,7 +133,7 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     fleet.apply(&spec::app("game", &listen, &[target], "")).await.assert_exit(0);
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", format, "--file", &file]).await.assert_exit(0);
+        fleet.cli(["balancer", "export", format, "--file", &file]).await.assert_exit(0);
         file
     };
     // The balancers bind the wildcard address, and the nodes' more specific bindings take precedence.
@@ -187,7 +191,7 @@ async fn wait_for_export(file: &Path, copy: &Path, states: [&str; 3]) {
 fn watch(fleet: &TestFleet, file: &Path, command: &str) -> Process {
     let addresses: Vec<_> = fleet.nodes().iter().map(|node| node.cluster_address().to_string()).collect();
     let mut watch = Command::new(PROGRAM);
-    watch.args(["lb", "export", "json", "--watch", "--exec", command, "--file"]).arg(file);
+    watch.args(["balancer", "export", "json", "--watch", "--exec", command, "--file"]).arg(file);
     watch.env("FLOTILLA_ADDR", addresses.join(",")).env("FLOTILLA_UNDER_TEST", "1");
     Process::start(&mut watch, fleet.directory())
 }
@@ -223,7 +227,7 @@ async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_e
 async fn a_command_that_fails_after_an_export_is_reported() {
     let (fleet, _echo) = fleet_with_web().await;
     let file = fleet.directory().join("services.json").to_str().unwrap().to_owned();
-    let export = ["lb", "export", "json", "--file", &file, "--exec", "exit 3"];
+    let export = ["balancer", "export", "json", "--file", &file, "--exec", "exit 3"];
     fleet.cli(export).await.assert_exit(1).assert_contains("`exit 3` failed with exit status: 3");
     assert!(Path::new(&file).exists());
 }

@@ -121,6 +121,6 @@ async fn a_fourth_pod_joins_by_itself_and_reaches_the_load_balancer_although_its
     exec("cluster status", "flotilla-3").await;
     publish_names(4);
     for machine in 1..=4 {
-        exec("lb export haproxy", &format!("{}:8080", address(machine))).await;
+        exec("balancer export haproxy", &format!("{}:8080", address(machine))).await;
     }
 }

@@ -1,4 +1,4 @@
-//! An HTTP client that chooses its headers and its source address, and recognises a certificate by its serial number.
+//! An HTTP client that chooses its headers and its source address, and recognises a certificate by a part of it.
 
 use std::{
     error::Error,
@@ -55,16 +55,16 @@ pub(super) async fn send_from(
     timeout(SOON, exchange(stream, request)).await?
 }
 
-/// Sends a request over TLS, with its host as the server name. Fails unless the server has the certificate with the
-/// serial number `serial`, and its key.
+/// Sends a request over TLS, with its host as the server name. Fails unless the server has a certificate that
+/// contains `part`, such as a serial number or a name, and its key.
 pub(super) async fn send_tls(
     to: SocketAddr,
-    serial: &[u8],
+    part: &[u8],
     request: Request<Empty<Bytes>>,
 ) -> Result<Response<Bytes>, Failure> {
     let provider = flotilla_test_tls::provider();
     let verifier =
-        SerialVerifier { serial: serial.to_vec(), algorithms: provider.signature_verification_algorithms };
+        PartVerifier { part: part.to_vec(), algorithms: provider.signature_verification_algorithms };
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -85,14 +85,14 @@ async fn exchange(
     Ok(Response::from_parts(head, body.read_to_end(usize::MAX).await?))
 }
 
-/// Accepts the certificate with one serial number, whoever issued it and whether or not it has expired.
+/// Accepts a certificate that contains `part`, whoever issued it and whether or not it has expired.
 #[derive(Debug)]
-struct SerialVerifier {
-    serial: Vec<u8>,
+struct PartVerifier {
+    part: Vec<u8>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for SerialVerifier {
+impl ServerCertVerifier for PartVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -101,10 +101,10 @@ impl ServerCertVerifier for SerialVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if certificate.windows(self.serial.len()).any(|bytes| bytes == self.serial.as_slice()) {
+        if certificate.windows(self.part.len()).any(|bytes| bytes == self.part.as_slice()) {
             Ok(ServerCertVerified::assertion())
         } else {
-            Err(rustls::Error::General("the certificate has another serial number".to_owned()))
+            Err(rustls::Error::General("the server has another certificate".to_owned()))
         }
     }
 

@@ -12,9 +12,10 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
 };
+use flotilla_raft_store::{Fleet, codec};
 use serde_json::Value;
 
-use super::{fixture_path, read_fixture};
+use super::{fixture_path, from_hex, read_fixture};
 use crate::PROGRAM;
 
 /// Unpacks an archive of test data from an earlier release, in `testdata/released`, into a directory.
@@ -41,6 +42,23 @@ pub(super) fn prepare(version: &str) -> TestFleet {
         fleet.node_mut(node).move_to(address(number));
     }
     fleet
+}
+
+/// Stops all nodes and starts them again.
+pub(super) async fn restart(fleet: &mut TestFleet) {
+    for node in 0..3 {
+        fleet.node_mut(node).stop().await;
+    }
+    for node in 0..3 {
+        fleet.node_mut(node).start().await;
+    }
+}
+
+/// Removes the field `text` from the items of `list`. Replaying a log words its events and audit entries anew.
+pub(super) fn remove_wording(list: &mut Value, text: &str) {
+    for item in list["items"].as_array_mut().unwrap() {
+        item.as_object_mut().unwrap().remove(text).unwrap();
+    }
 }
 
 /// Checks that the JSON output of the current version contains everything in the output of an earlier release. It may
@@ -86,6 +104,28 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
     for node in 0..3 {
         fleet.node_mut(node).start().await;
     }
+    check_0_1(&fleet).await;
+    eventually("the upgrade is finalized", SOON, async || {
+        let output = fleet.cli(["cluster", "finalize", "--yes"]).await;
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
+    })
+    .await;
+    restart(&mut fleet).await;
+    check_0_1(&fleet).await;
+    // Applying the same files again changes nothing: the digests of the specs are unchanged.
+    for spec in ["web.toml", "mail.yaml", "auto.json"] {
+        let path = fixture_path(&format!("0.1/{spec}"));
+        fleet
+            .cli(["app", "apply", "-f", path.to_str().unwrap()])
+            .await
+            .assert_exit(0)
+            .assert_contains("unchanged");
+    }
+    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.assert_exit(0);
+}
+
+/// Checks what the nodes with the data of version 0.1 report and serve.
+async fn check_0_1(fleet: &TestFleet) {
     fleet.wait_until_settled().await;
     for (command, fixture) in [
         ("app list", "app-list"),
@@ -96,7 +136,10 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
         ("node list", "nodes"),
         ("events", "events"),
     ] {
-        let old: Value = serde_json::from_str(&read_fixture(&format!("0.1/{fixture}.json"))).unwrap();
+        let mut old: Value = serde_json::from_str(&read_fixture(&format!("0.1/{fixture}.json"))).unwrap();
+        if command == "events" {
+            remove_wording(&mut old, "message");
+        }
         eventually(&format!("the output of `{command}` matches version 0.1"), SOON, async || {
             let current = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0).json();
             check_preserved(&old, &current, command)
@@ -116,14 +159,20 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
         })
         .await;
     }
-    // Applying the same files again changes nothing: the digests of the specs are unchanged.
-    for spec in ["web.toml", "mail.yaml", "auto.json"] {
-        let path = fixture_path(&format!("0.1/{spec}"));
-        fleet
-            .cli(["app", "apply", "-f", path.to_str().unwrap()])
-            .await
-            .assert_exit(0)
-            .assert_contains("unchanged");
+}
+
+/// The fixture has an entry on each line, and an empty line before each further log.
+#[test]
+fn every_log_of_version_0_1_replays_to_a_state_that_a_snapshot_keeps() {
+    for (log, lines) in read_fixture("0.1/log-entries.txt").trim().split("\n\n").enumerate() {
+        let mut fleet = Fleet::default();
+        for (index, line) in (1..).zip(lines.lines()) {
+            let batch = codec::decode_batch(&from_hex(line.split_once(' ').unwrap().0)).unwrap();
+            for command in &batch.0 {
+                let _reply_or_rejection = fleet.apply(index, command);
+            }
+            let loaded = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
+            assert_eq!(loaded, fleet, "log {log}, entry {index}");
+        }
     }
-    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.assert_exit(0);
 }

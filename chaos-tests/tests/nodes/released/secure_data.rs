@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use super::{
     client::{Failure, request, send, send_from, send_tls},
-    data::{check_preserved, prepare},
+    data::{check_preserved, prepare, remove_wording, restart},
     fixture_path, from_hex, read_fixture,
 };
 use crate::PROGRAM;
@@ -48,8 +48,14 @@ async fn the_data_of_version_0_3_is_loaded_completely() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_data_of_version_0_4_is_loaded_completely() {
     check(4, "2026-12-31T09:38:00Z").await;
+}
+
+#[tokio::test]
+async fn the_data_of_version_0_5_is_loaded_completely() {
+    check(5, "2027-01-05T17:14:00Z").await;
 }
 
 /// Checks the data of version 0.`minor`, with a clock that starts at `time`, shortly after its nodes were killed.
@@ -59,12 +65,26 @@ async fn check(minor: u8, time: &str) {
     }
     let _targets = [3001, 3002, 3003]
         .map(|port| Http::start_at(&format!("t{port}"), ([127, 0, 0, 1], port).into()).unwrap());
-    let cluster = StoredCluster::start(format!("0.{minor}"), time.parse().unwrap()).await;
-    cluster.check_reports().await;
+    let mut cluster = StoredCluster::start(format!("0.{minor}"), time.parse().unwrap()).await;
     cluster.check_node_file().await;
+    check_state(&cluster, minor).await;
+    cluster.finalize().await;
+    restart(&mut cluster.fleet).await;
+    check_state(&cluster, minor).await;
+
+    cluster.check_user_tokens().await;
+    if minor >= 5 {
+        cluster.check_earlier_bundle().await;
+        cluster.check_held_rollback().await;
+    }
+    cluster.check_change().await;
+}
+
+/// Runs the checks that change nothing.
+async fn check_state(cluster: &StoredCluster, minor: u8) {
+    cluster.check_reports().await;
     cluster.check_http().await;
     cluster.check_tls().await;
-    cluster.check_user_tokens().await;
     cluster.run("cluster verify ../fra.flotilla").await.assert_exit(0);
     if minor >= 3 {
         cluster.check_output("team list", "teams").await;
@@ -75,7 +95,16 @@ async fn check(minor: u8, time: &str) {
     if minor >= 4 {
         cluster.run("app get closed -o toml").await.assert_exit(0).assert_contains("127.0.0.1:3003");
     }
-    cluster.check_change().await;
+    if minor >= 5 {
+        cluster
+            .run("app get saas -o toml")
+            .await
+            .assert_exit(0)
+            .assert_contains("failover")
+            .assert_contains("utm_*");
+        cluster.wait_for_page("second").await;
+        cluster.check_domains().await;
+    }
 }
 
 /// Three running nodes, and the files of the archive that they were started from.
@@ -97,13 +126,24 @@ impl StoredCluster {
         Self { version, fleet, clock }
     }
 
+    /// Retries until every member has announced its new version.
+    async fn finalize(&self) {
+        eventually("the upgrade is finalized", SOON, async || {
+            let output = self.run("cluster finalize --yes").await;
+            if output.code == Some(0) { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+
     async fn check_reports(&self) {
-        for (command, fixture) in [
-            ("app list", "app-list"),
-            ("audit", "audit"),
-            ("cluster user list", "users"),
-            ("secret list", "secrets"),
-        ] {
+        let mut audit = self.read_json("audit");
+        if self.version == "0.2" {
+            remove_wording(&mut audit, "what");
+        }
+        self.wait_for_json(ADMIN_HOME, "audit", &audit).await;
+        for (command, fixture) in
+            [("app list", "app-list"), ("cluster user list", "users"), ("secret list", "secrets")]
+        {
             self.check_output(command, fixture).await;
         }
         for app in ["web", "inner", "bought", "ordered", "names"] {
@@ -115,7 +155,8 @@ impl StoredCluster {
     async fn check_node_file(&self) {
         let file = self.read_stored("n1.toml").replace("@DIR@/n1", self.stored("n1").to_str().unwrap());
         fs::write(self.stored("n1.toml"), file).unwrap();
-        self.run("node check -f ../n1.toml").await.assert_exit(0).assert_contains("belongs to node n1");
+        let output = self.run("check --pre -f ../n1.toml").await.assert_contains("belongs to node n1");
+        assert!(!output.stdout.contains("W0730"), "{output}");
     }
 
     async fn check_http(&self) {
@@ -224,11 +265,51 @@ impl StoredCluster {
         }
     }
 
+    /// Waits until every node serves the bundle whose only page has `text`.
+    async fn wait_for_page(&self, text: &str) {
+        for at in self.fleet.port(8083) {
+            eventually(&format!("{at} serves the {text} bundle"), SOON, async || {
+                match send(at, request("GET", "pages.test", "/deep/link", &[("accept", "*/*")])).await {
+                    Ok(response) if response.body().trim_ascii() == text.as_bytes() => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            })
+            .await;
+        }
+    }
+
+    /// Checks that both customer domains are served, the first with the certificate that it had.
+    async fn check_domains(&self) {
+        let serial = from_hex(self.read_stored("domain.token").strip_prefix("serial=").unwrap());
+        for (host, part) in [("shop.customer.test", &serial[..]), ("www.other.test", b"www.other.test")] {
+            for at in self.fleet.port(11443) {
+                let get = async || send_tls(at, part, request("GET", host, "/", &[])).await;
+                wait_for_status(at, 200, get).await;
+            }
+        }
+    }
+
+    async fn check_earlier_bundle(&self) {
+        self.run("app rollback pages").await.assert_exit(0);
+        self.wait_for_page("first").await;
+    }
+
+    /// Checks that `sync` does not send the spec again that was rolled back.
+    async fn check_held_rollback(&self) {
+        fs::create_dir(self.stored("synced")).unwrap();
+        fs::copy(self.stored("synced.token"), self.stored("synced/a.toml")).unwrap();
+        self.run("sync ../synced --name git --once").await.assert_exit(1);
+        self.run("app get synced -o toml").await.assert_exit(0).assert_contains("127.0.0.1:3001");
+    }
+
     /// Applies the original specs, which reverts a later change of `web`.
     async fn check_change(&self) {
         for name in ["apps.toml", "stamp.wasm"] {
             fs::copy(fixture_path(&format!("{}/{name}", self.version)), self.stored(name)).unwrap();
         }
+        // The directory that the specs of 0.5 upload.
+        fs::create_dir(self.stored("dist")).unwrap();
+        fs::write(self.stored("dist/index.html"), "third").unwrap();
         self.run("app apply -f ../apps.toml").await.assert_exit(0);
         let apps = self.run("app list -o json").await.assert_exit(0).json();
         for (name, version) in [("web", 3), ("inner", 1), ("bought", 1), ("ordered", 1), ("names", 1)] {

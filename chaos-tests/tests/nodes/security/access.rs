@@ -203,7 +203,7 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
     let Some(_) = peers::program("curl") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings::default()).await;
-    fleet.cli(["cluster", "init", "--open"]).await.assert_exit(0);
+    fleet.cli(["cluster", "init", "--insecure"]).await.assert_exit(0);
     let (node, admin) = (fleet.node(0), fleet.node(0).admin_address());
     let (events, dashboard) =
         (format!("http://{admin}/v1/events"), format!("http://{admin}/v1/watch?of=/v1/cluster"));

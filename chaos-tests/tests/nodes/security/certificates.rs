@@ -140,7 +140,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
 async fn an_insecure_cluster_rejects_certificates_and_explains_how_to_enable_mtls() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings::default()).await;
-    fleet.cli_at(0, ["cluster", "init", "--open"]).await.assert_exit(0);
+    fleet.cli_at(0, ["cluster", "init", "--insecure"]).await.assert_exit(0);
     fleet.wait_until_settled().await;
     let ca = TestCa::new();
     ca.issue("first", "shop.example", 2);

@@ -25,7 +25,7 @@ async fn mtls_is_enabled_under_load_without_failed_requests() {
         return;
     }
     let mut fleet = start_nodes(3).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra", "--open"]).await.assert_exit(0);
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra", "--insecure"]).await.assert_exit(0);
     wait_for_members(&fleet, 3).await;
     // A node that is down cannot report its public key, so the change does not start.
     fleet.node_mut(2).kill();

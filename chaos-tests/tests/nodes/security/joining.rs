@@ -109,7 +109,7 @@ async fn an_insecure_cluster_requires_no_credentials_and_reports_it() {
         return;
     }
     let fleet = start_nodes(2).await;
-    fleet.cli_at(0, ["cluster", "init", "--open"]).await.assert_exit(0);
+    fleet.cli_at(0, ["cluster", "init", "--insecure"]).await.assert_exit(0);
     wait_for_members(&fleet, 2).await;
     fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("this cluster is insecure");
     let mut anonymous = fleet.node(1).client().await.unwrap();

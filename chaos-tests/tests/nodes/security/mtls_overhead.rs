@@ -31,7 +31,7 @@ async fn manual_what_a_change_costs_with_mtls() {
     for _ in 0..3 {
         insecure.add(NodeSettings::default()).await;
     }
-    insecure.cli_at(0, ["cluster", "init", "--open"]).await.assert_exit(0);
+    insecure.cli_at(0, ["cluster", "init", "--insecure"]).await.assert_exit(0);
     insecure.join(1, 0).await;
     insecure.join(2, 0).await;
     insecure.wait_until_settled().await;

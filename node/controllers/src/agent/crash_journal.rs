@@ -42,7 +42,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// Prefix of the line that holds the kernel's boot id in the crash journal, the file that records which config
-/// generations the node has activated. Older Flotilla versions skip this line.
+/// generations the node has activated.
 const BOOT_PREFIX: &str = "boot ";
 /// Backoff before a node retries a config generation whose activation has crashed the node twice; doubles with each
 /// further crash.

@@ -1,4 +1,4 @@
-//! `flotilla node check`: validates a node's config file against the local host before the node is started.
+//! `flotilla check --pre`: validates a node's config file against the local host before the node is started.
 //!
 //! All problems are reported at once, and nothing is modified: no directory is created, and ports are only bound
 //! briefly to test that they are available.
@@ -114,7 +114,10 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
     let is_toml = toml::from_str::<toml::Table>(&text).map(drop);
     for _ in 0..PARSE_ERRORS_MAX {
         let error = match is_toml.clone().and_then(|()| toml::from_str::<ConfigFile>(&text)) {
-            Ok(file) => return Some(file.with_paths_relative_to(path)),
+            Ok(file) => {
+                let resolved = file.with_paths_relative_to(path);
+                return resolved.map_err(|problem| problems.push(format!("{name}: {problem}"))).ok();
+            }
             Err(error) => error,
         };
         let span = error.span().unwrap_or(0..0);

@@ -1,7 +1,4 @@
 //! Resolves the relative paths in `node.toml` against the directory of that file.
-//!
-//! Versions before 0.3 resolved them against the working directory. A file or directory that exists only at that old
-//! location is still used, so that an upgraded node keeps its data and its certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -15,13 +12,14 @@ const DESCRIPTOR_DIRECTORIES: [&str; 3] = ["/dev", "/dev/fd", "/proc/self/fd"];
 
 impl ConfigFile {
     /// Resolves the relative paths in the node config against the directory of `file`, the config file from which it
-    /// was read.
-    pub(super) fn with_paths_relative_to(mut self, file: &Path) -> Self {
+    /// was read. Fails if a path exists only in the working directory.
+    pub(super) fn with_paths_relative_to(mut self, file: &Path) -> Result<Self, String> {
         let is_location =
             |base: &&Path| !DESCRIPTOR_DIRECTORIES.iter().any(|other| Path::new(other) == *base);
-        let Some(base) = file.parent().filter(is_location) else { return self };
+        let Some(base) = file.parent().filter(is_location) else { return Ok(self) };
         if let Some(path) = &mut self.data_dir {
-            *path = resolve(base, path, |dir| !matches!(Store::read_identity(dir), Ok(None)) && dir.is_dir());
+            *path =
+                resolve(base, path, |dir| !matches!(Store::read_identity(dir), Ok(None)) && dir.is_dir())?;
         }
         let mut programs = vec![&mut self.certificates.dns_command];
         let mut paths = vec![
@@ -45,18 +43,24 @@ impl ConfigFile {
         // A program name without a slash is looked up in `PATH`.
         let programs = programs.into_iter().flatten().filter(|program| program.components().count() > 1);
         for path in paths.into_iter().flatten().chain(programs) {
-            *path = resolve(base, path, Path::exists);
+            *path = resolve(base, path, Path::exists)?;
         }
-        self
+        Ok(self)
     }
 }
 
-/// Resolves a relative path from the config file against the directory `base`. As a fallback, the path is left
-/// unchanged if the file exists relative to the working directory but not under `base`. `exists` tests whether a file
-/// exists.
-fn resolve(base: &Path, path: &Path, exists: impl Fn(&Path) -> bool) -> PathBuf {
+/// Resolves a path from the config file against the directory `base`. A path that exists only in the working directory
+/// is an error, because the node would otherwise start without its data or its certificates.
+fn resolve(base: &Path, path: &Path, exists: impl Fn(&Path) -> bool) -> Result<PathBuf, String> {
     let beside_file = base.join(path);
-    if exists(path) && !exists(&beside_file) { path.to_owned() } else { beside_file }
+    if exists(path) && !exists(&beside_file) {
+        let (path, expected) = (path.display(), beside_file.display());
+        return Err(format!(
+            "`{path}` is in the working directory, but relative paths start at this file: move it to {expected}, \
+             or write its absolute path"
+        ));
+    }
+    Ok(beside_file)
 }
 
 #[cfg(test)]
@@ -67,8 +71,9 @@ mod tests {
     fn relative_paths_start_at_the_file_and_program_names_are_kept() {
         let text = "data_dir = \"data\"\njoin.token_file = \"join.token\"\nlog.directory = \"/var/log\"\n\
                     certificates.dns_command = \"./dns\"\nnginx.program = \"nginx\"";
-        let read =
-            |file: &str| toml::from_str::<ConfigFile>(text).unwrap().with_paths_relative_to(Path::new(file));
+        let read = |file: &str| {
+            toml::from_str::<ConfigFile>(text).unwrap().with_paths_relative_to(Path::new(file)).unwrap()
+        };
         let file = read("/conf/node.toml");
         let program = file.nginx.unwrap().program;
         let paths =
@@ -79,12 +84,18 @@ mod tests {
     }
 
     #[test]
-    fn what_exists_only_in_the_working_directory_is_still_used() {
-        for (existing, expected) in
-            [(&["data"][..], "data"), (&["data", "/conf/data"], "/conf/data"), (&[], "/conf/data")]
-        {
+    fn a_path_that_exists_only_in_the_working_directory_is_an_error() {
+        let check = |existing: &[&str]| {
             let exists = |path: &Path| existing.iter().any(|existing| Path::new(existing) == path);
-            assert_eq!(resolve(Path::new("/conf"), Path::new("data"), exists), Path::new(expected));
+            resolve(Path::new("/conf"), Path::new("data"), exists)
+        };
+        for existing in [&["data", "/conf/data"][..], &["/conf/data"], &[]] {
+            assert_eq!(check(existing).unwrap(), Path::new("/conf/data"));
         }
+        let error = check(&["data"]).unwrap_err();
+        assert!(
+            error.starts_with("`data` is in the working directory") && error.contains("/conf/data"),
+            "{error}"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Leader election with pre-vote, and leadership transfer. The goal is few and short elections.
 //!
-//! openraft 0.9 has neither pre-vote nor leadership transfer. Its behavior (as of 0.9.25) is:
+//! openraft 0.9 has neither pre-vote nor leadership transfer. Its behavior is:
 //! - Every append and heartbeat from a leader renews a *lease* on the receiver (`handle_vote_req`). For
 //!   `election_timeout_max` after that, the receiver rejects all vote requests.
 //! - A candidate increments its term before it requests votes. If it loses, it rejects the healthy leader's next
@@ -13,6 +13,10 @@
 //! would vote for it. Before granting a vote, a voter ends the lease of a leader that has timed out or is transferring
 //! leadership, by entering the new term without voting for a candidate. That is equivalent to observing a higher term,
 //! which is always safe (Raft §5.1). openraft applies the remaining voting rules.
+//!
+//! openraft 0.10 has both, and its messages map to ours, but it cannot replace this module. Its followers still wait for
+//! the lease and then for an election timeout, and its pre-vote cannot be told that a store is stale. Its upgrade guide
+//! also wants both features off while any node runs 0.9.
 
 use std::{
     collections::BTreeSet,

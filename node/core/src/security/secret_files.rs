@@ -19,7 +19,6 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use tracing::info;
 
 use super::{Credentials, DataKey, app_certificates, data_key};
-pub use crate::compat::remove_stale_links;
 use crate::host::clock;
 
 /// The prefix with which app specs refer to a secret, as in `secret:NAME`. It is also the path of the node's in-memory
@@ -88,7 +87,6 @@ impl DecryptedSecrets {
     }
 
     /// Returns the cluster's data key as of the last update.
-    #[doc(hidden)]
     pub fn data_key(&self) -> Option<Arc<DataKey>> {
         self.lock().key.clone()
     }

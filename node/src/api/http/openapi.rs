@@ -6,10 +6,7 @@ use flotilla_api::RpcMethod;
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use super::{
-    json::{enum_json_name, is_json_field, method_descriptor},
-    routes::RENAMED_PATHS,
-};
+use super::json::{enum_json_name, is_json_field, method_descriptor};
 use crate::security::rpcs::{ResponseMode, Route, rpc};
 
 /// Builds the OpenAPI document of the HTTP API. Performs no I/O.
@@ -21,16 +18,6 @@ pub(super) fn document() -> Value {
         let operation = document.operation(method, route);
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
         path[route.http_method.name().to_ascii_lowercase()] = operation;
-    }
-    for (former, current) in RENAMED_PATHS {
-        let mut path = paths[current].clone();
-        for operation in path.as_object_mut().into_iter().flat_map(Map::values_mut) {
-            operation["deprecated"] = true.into();
-            // Ids must be unique. The current path keeps the released one, so generated clients keep their methods.
-            operation["operationId"] =
-                format!("{}Deprecated", operation["operationId"].as_str().unwrap_or_default()).into();
-        }
-        paths.insert(former.to_owned(), path);
     }
     paths.insert("/v1/me".to_owned(), me_path());
     paths.insert("/v1/regions".to_owned(), regions_path());
@@ -265,7 +252,6 @@ mod tests {
             let operation = &document["paths"][route.path][route.http_method.name().to_ascii_lowercase()];
             assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{route:?}");
         }
-        assert_eq!(document["paths"]["/v1/authority"]["get"]["deprecated"], true);
         let text = document.to_string();
         for part in text.split("#/components/schemas/").skip(1) {
             let name = part.split('"').next().unwrap();

@@ -75,6 +75,9 @@ impl From<RouteError> for Problem {
         const HELP: &str = "see `/v1/openapi.json` on this node for all paths and methods";
         match error {
             RouteError::UnknownPath => Self::new(404, "E0701", "unknown API path", HELP),
+            RouteError::Renamed(path) => {
+                Self::new(404, "E0701", "unknown API path", &format!("did you mean `{path}`?"))
+            }
             RouteError::MethodNotAllowed(allow) => {
                 let message = format!("method not allowed: this path accepts {}", allow.join(", "));
                 Self { allow, ..Self::new(405, "E0701", message, HELP) }

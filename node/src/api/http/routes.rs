@@ -17,17 +17,18 @@ pub(crate) struct RouteMatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RouteError {
     UnknownPath,
+    /// The path is unknown, and this one has replaced it.
+    Renamed(&'static str),
     /// The request path matches a route of the HTTP API, but the method does not. Holds the methods that are allowed.
     MethodNotAllowed(Vec<&'static str>),
 }
 
-/// HTTP API paths from earlier releases that are still accepted, each with its current path.
-pub(crate) const RENAMED_PATHS: [(&str, &str); 1] = [("/v1/authority", "/v1/ca")];
-
 pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteError> {
     // HEAD is routed like GET.
     let http_method = if http_method == "HEAD" { "GET" } else { http_method };
-    let path = RENAMED_PATHS.iter().find(|(former, _)| *former == path).map_or(path, |(_, current)| current);
+    if path == "/v1/authority" {
+        return Err(RouteError::Renamed("/v1/ca"));
+    }
     let mut allowed = Vec::new();
     for &method in RpcMethod::ALL {
         let Some(route) = rpc(method).route else { continue };
@@ -77,7 +78,7 @@ mod tests {
             ("POST", "/v1/apps/web/rollback", Ok((RpcMethod::FleetRollbackApp, field("app", "web")))),
             ("POST", "/v1/apps", Err(RouteError::MethodNotAllowed(vec!["GET", "PUT"]))),
             ("GET", "/v1/ca", Ok((RpcMethod::CertificatesShowRoot, Vec::new()))),
-            ("GET", "/v1/authority", Ok((RpcMethod::CertificatesShowRoot, Vec::new()))),
+            ("GET", "/v1/authority", Err(RouteError::Renamed("/v1/ca"))),
             ("GET", "/v1/apps/", Err(RouteError::UnknownPath)),
             ("GET", "/v1/apps/web/", Err(RouteError::UnknownPath)),
             ("GET", "/v2/apps", Err(RouteError::UnknownPath)),

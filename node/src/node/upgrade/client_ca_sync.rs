@@ -29,8 +29,7 @@ use tracing::{debug, error, warn};
 use crate::host::local_socket::{address, check_peer_uid, listen};
 
 /// Name of the local socket on which, after a binary upgrade, the new process sends updated client CAs and CRLs to the
-/// old processes that are still draining connections. The socket that is used to start upgrades cannot carry these
-/// updates, because Flotilla 0.2 treats any message on it as an upgrade request.
+/// old processes that are still draining connections.
 const SOCKET: &str = "client-policies";
 /// How often the new process of a binary upgrade checks whether its client CAs and CRLs have changed. It sends changes
 /// to the old processes that are still draining connections. Also the retry delay after a failure.
@@ -79,7 +78,7 @@ pub(in super::super) async fn publish(data_dir: PathBuf, proxy: Proxy) -> anyhow
 /// process, so that revocation still applies to its connections. Runs until the future is dropped.
 pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> ! {
     loop {
-        // There is no publisher during the next upgrade, after a stop, or in version 0.2.
+        // There is no publisher during the next upgrade, or after a stop.
         if let Err(error) = receive_updates(data_dir, proxy).await {
             debug!(
                 error = format!("{error:#}"),

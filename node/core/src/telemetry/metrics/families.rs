@@ -145,7 +145,6 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 "How far this machine's wall clock is ahead of the leader's, accurate to about a second; negative if it is behind",
             ),
             gauge("flotilla_store_free_bytes", &[], "Disk space available to the store"),
-            gauge("flotilla_store_takes_changes", &[], "Former name of flotilla_store_writable"),
             gauge(
                 "flotilla_store_writable",
                 &[],

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{Subcommand, ValueEnum};
+use clap::ValueEnum;
 use flotilla_api::v1::{ExportRequest, export_request};
 use tokio::{process::Command, time::sleep};
 
@@ -18,11 +18,6 @@ use crate::{
 
 /// Delay before a broken watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum LbCommand {
-    Export(Args),
-}
 
 /// Export the ports of the fleet as load balancer configuration
 ///
@@ -69,13 +64,7 @@ enum ExportFormat {
     PrometheusSd,
 }
 
-pub(crate) fn run(command: LbCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    match command {
-        LbCommand::Export(args) => globals.block_on(export(args, globals)),
-    }
-}
-
-async fn export(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let format = match args.format {
         ExportFormat::Haproxy => export_request::Format::Haproxy,
         ExportFormat::Nginx => export_request::Format::Nginx,

@@ -1,0 +1,27 @@
+//! Suggests the current name of a command or a flag that an earlier release had.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, Error};
+
+/// The command that had the name, the name, and its replacement.
+const RENAMED: [(Option<&str>, &str, &str); 4] = [
+    (None, "lb", "flotilla balancer"),
+    (Some("rollout"), "events", "flotilla events APP"),
+    (Some("node"), "check", "flotilla check --pre"),
+    (Some("init"), "--open", "--insecure"),
+];
+
+/// Adds a hint to the usage error for `arguments`. clap itself suggests only similar names.
+pub(crate) fn suggest_new_name(mut error: Error, arguments: &[OsString]) -> Error {
+    let unknown = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg));
+    let Some(ContextValue::String(unknown)) = unknown else { return error };
+    let is_given = |command: &str| arguments.iter().any(|argument| argument == command);
+    let renamed =
+        RENAMED.into_iter().find(|(command, old, _)| old == unknown && command.is_none_or(is_given));
+    if let Some((_, _, new)) = renamed {
+        let hint = format!("did you mean `{new}`?");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
+    }
+    error
+}
