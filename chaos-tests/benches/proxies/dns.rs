@@ -128,7 +128,7 @@ fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec
     let file = directory.join("dns.toml");
     let spec = format!(
         "[[app]]\nname = \"dns\"\ntargets = [\"127.0.0.1:{one}\", \"127.0.0.1:{other}\"]\n\
-         listen = [{{ port = {listen}, address = \"127.0.0.1\", protocol = \"udp\", answers = 1 }}]\n"
+         listen = [{{ port = {listen}, address = \"127.0.0.1\", protocol = \"udp\", responses = 1 }}]\n"
     );
     fs::write(&file, spec).unwrap();
     let arguments = ["-q", "proxy", "--max-connections-per-source", "0", "--workers", "1", "-f"];

@@ -8,13 +8,13 @@ use std::{
 use crate::architecture::{root, sources};
 
 /// Rust modules that are exempt from the test that each module imports only its own or lower layers: they exist for
-/// tests, benchmarks and released versions.
-const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
+/// tests and benchmarks.
+const UNLAYERED: &str = "bench_support failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
     for (directory, layers) in [
-        ("node/core/src", "host config telemetry error security raft cluster"),
+        ("node/core/src", "host config telemetry error migration security raft cluster"),
         (
             "node/controllers/src",
             "migration withdrawal bundles cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",

@@ -104,7 +104,7 @@ fn stop_dnsperf(dnsperf: Child) -> (u64, u64) {
 
 fn dns(servers: &[&DnsServer], extra: &str) -> String {
     let targets: Vec<_> = servers.iter().map(|server| server.address).collect();
-    let listen = format!("{{ port = {PORT}, protocol = \"udp\", answers = 1 }}");
+    let listen = format!("{{ port = {PORT}, protocol = \"udp\", responses = 1 }}");
     spec::app("dns", &listen, &targets, extra)
 }
 

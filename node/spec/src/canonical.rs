@@ -4,7 +4,7 @@
 //! The stored form, which the digest covers, has complete tables: a pool's `check` is all that applies to that pool. The
 //! API uses the written form, as files do, in which such a table has only what differs from the app's.
 
-use crate::{AppSpec, Format, document::Node, inherit, mask, parse};
+use crate::{AppSpec, Format, document::Node, inherit, mask, migration, parse};
 
 /// The text could not be parsed as an app spec. Private keys and password hashes are masked in the message.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +51,7 @@ impl AppSpec {
         }
         let mut document = Node::from_json(&spec.to_stored());
         inherit::omit_inherited(&mut document);
+        migration::rename_stored_keys(&mut document);
         document
     }
 }

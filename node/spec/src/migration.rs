@@ -1,9 +1,11 @@
-//! What the replay of a log of version 0.5 must know about its specs.
+//! The old forms of a spec: what the replay of a log of version 0.5 must know, and the stored name of `responses`.
 
 use serde_json::Value;
 
 use crate::{
     AppSpec,
+    diagnostic::{Finding, UNKNOWN_FIELD},
+    document::{self, Node},
     template::{Part, Placeholder},
     validate::placeholder::{Context, texts},
 };
@@ -16,6 +18,31 @@ const LEVEL_4_KEYS: &str = "domains response_rule cancel_on_half_close client_ip
 /// Those that it added only to a route.
 const LEVEL_4_ROUTE_KEYS: &str =
     "share_cache forward_body error_page files match/scheme respond/close rewrite/query";
+
+/// The key under which a listener's `responses` is stored, and which the API of version 0.5 sends.
+const STORED_RESPONSES: &str = "answers";
+
+/// Gives the keys of a stored app the names that they have in a file.
+pub(crate) fn rename_stored_keys(app: &mut Node) {
+    let Some(Node { value: document::Value::List(listeners), .. }) = app.get_mut("listen") else { return };
+    for listener in listeners {
+        let document::Value::Table(entries) = &mut listener.value else { continue };
+        for entry in entries.iter_mut().filter(|entry| entry.key == STORED_RESPONSES) {
+            "responses".clone_into(&mut entry.key);
+        }
+    }
+}
+
+/// Reports the keys of an app in a file that only the stored form has.
+pub(crate) fn stored_keys(app: &Node) -> impl Iterator<Item = Finding> {
+    let entries = app.get("listen").map(Node::items).unwrap_or_default().iter().flat_map(Node::entries);
+    entries.filter(|entry| entry.key == STORED_RESPONSES).map(|entry| Finding {
+        span: entry.key_span.clone(),
+        code: UNKNOWN_FIELD,
+        message: format!("unknown field `{STORED_RESPONSES}`"),
+        help: Some("did you mean `responses`?".to_owned()),
+    })
+}
 
 /// Whether version 0.5 enters format level 4 when it stores this spec.
 pub fn needs_level_4(spec: &AppSpec) -> bool {

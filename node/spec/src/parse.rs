@@ -17,7 +17,7 @@ use crate::{
         DUPLICATE, Finding, MISSING, SYNTAX, TOO_LARGE, WRONG_VALUE, WRONG_VERSION, to_diagnostics,
     },
     document::{Node, Value},
-    inherit, normalize,
+    inherit, migration, normalize,
     port_sharing::are_disjoint,
     secret, settings_mismatch, suggestions,
     validate::{error_page::MAX_PAGE_BYTES, validate},
@@ -169,6 +169,7 @@ pub fn parse_with_uploads(
     for (app, spec) in apps.iter().enumerate() {
         let ((number, index), mut violations) = (origins[app], validate(spec));
         let source = documents[number].as_ref().and_then(|document| app_table(document, index));
+        findings[number].extend(source.into_iter().flat_map(migration::stored_keys));
         if let Some(source) = source.filter(|_| violations.is_empty()) {
             violations = written::violations(spec, source);
         }

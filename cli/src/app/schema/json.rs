@@ -42,10 +42,6 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     }
     let mut properties = subtables(table.path, tables);
     properties.extend(table.fields.iter().map(|field| (field.name.to_owned(), property(field))));
-    // `app get` prints the former name.
-    if let Some(responses) = properties.get("responses").cloned() {
-        properties.insert("answers".to_owned(), responses);
-    }
     if MERGED.iter().any(|merged| table.path.starts_with(merged)) {
         for schema in properties.values_mut() {
             let description = schema["description"].clone();

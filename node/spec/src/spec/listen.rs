@@ -46,7 +46,6 @@ pub struct Listen {
     pub max_connections: u32,
     /// Responses expected per client datagram, for udp; 0 = one session per client.
     #[setting(alias = "responses")]
-    #[setting(note = "answers = N is the former name of `responses`, and the one that `app get` prints.")]
     pub answers: u32,
     /// Changes apply to new connections, without closing the port.
     #[setting(table)]

@@ -290,3 +290,18 @@ fn a_key_without_a_value_is_refused_wherever_it_stands() {
     }
     assert!(checked > 100, "{checked}");
 }
+
+#[test]
+fn answers_is_only_the_stored_name_of_responses() {
+    let file = |key| {
+        format!(r#"{{"name":"dns","listen":[{{"port":53,"protocol":"udp","{key}":1}}],"targets":["a:53"]}}"#)
+    };
+    let errors = flotilla_spec::parse(&file("answers"), flotilla_spec::Format::Json).unwrap_err();
+    assert_eq!(errors[0].help.as_deref(), Some("did you mean `responses`?"));
+
+    let spec = flotilla_spec::parse(&file("responses"), flotilla_spec::Format::Json).unwrap().remove(0);
+    assert!(String::from_utf8(spec.to_stored()).unwrap().contains(r#""answers":1"#));
+    assert!(flotilla_spec::to_toml(&spec).contains("responses = 1"));
+    // The API of version 0.5 sends the stored name.
+    assert_eq!(flotilla_spec::AppSpec::from_json(file("answers").as_bytes()).unwrap(), spec);
+}
