@@ -177,14 +177,6 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          port serves exactly one app. `flotilla balancer add KIND --help` explains each setting.",
     ),
     explanation(
-        "E0323",
-        "the change would redirect a backend of a load balancer",
-        "A backend can be named after its port (`tcp_443`), or as in version 0.3 after an app: `web` for the first port \
-         of `web`, and `web-8443` for a further one. The change would give such a name a second meaning, or take it \
-         away from a port that still has clients, so nothing was changed. Choose another name for the new app, or \
-         rename the backend in the load balancer as the message says, and repeat the command.",
-    ),
-    explanation(
         "E0330",
         "invalid ban, pause or maintenance",
         "The message names the invalid address, network, duration or text. Nothing was changed. `flotilla ban add \

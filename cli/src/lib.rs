@@ -238,7 +238,7 @@ fn uses_token(command: &CliCommand) -> bool {
         CliCommand::Cluster(
             Cluster::Init(_) | Cluster::Join(_) | Cluster::Rejoin(_) | Cluster::Recover(_),
         )
-        | CliCommand::Node(Node::Run(_) | Node::Check(_) | Node::Upgrade(_) | Node::Keep)
+        | CliCommand::Node(Node::Run(_) | Node::Upgrade(_) | Node::Keep)
         | CliCommand::App(App::Validate(_) | App::Schema(_) | App::Convert(_))
         | CliCommand::Context(_)
         | CliCommand::Dev(_)

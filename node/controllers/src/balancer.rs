@@ -46,7 +46,7 @@ pub mod hosts;
 pub mod leaderless;
 pub mod leaving;
 pub mod local;
-pub mod names;
+pub(crate) mod names;
 pub(crate) mod nginx;
 pub mod pollers;
 pub(crate) mod ranking;
@@ -336,13 +336,12 @@ impl BalancerSync {
             let wanted = self.services.borrow_and_update().clone();
             let services = wanted.for_apps(&self.settings.apps);
             envoys.borrow_and_update();
-            let mut observation = envoy::observe(
+            let observation = envoy::observe(
                 &self.settings,
                 &self.state.xds_subscribers.for_balancer(&self.name),
                 &services,
             )
             .await;
-            observation.outcome.problems.extend(wanted.ambiguous_names(&observation.outcome.servers));
             let in_sync = observation.outcome.problems.is_empty()
                 && observation.outcome.servers.iter().all(status::Server::is_in_sync);
             let sync_health = if in_sync { Health::InSync } else { Health::Drifting };
@@ -407,7 +406,6 @@ impl BalancerSync {
             Ok(mut outcome) => {
                 let undone = self.repairs.record(wanted, &outcome, Instant::now());
                 outcome.problems.extend(undone.into_iter().chain(wanted.problems.iter().cloned()));
-                outcome.problems.extend(wanted.ambiguous_names(&outcome.servers));
                 let health = match outcome.problems.is_empty()
                     && outcome.servers.iter().all(status::Server::is_in_sync)
                 {

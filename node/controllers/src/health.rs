@@ -31,7 +31,8 @@ mod targets;
 mod tests;
 
 pub use app::app_health;
-pub use certificates::{ExpiredCertificates, certificate_problems};
+pub use certificates::ExpiredCertificates;
+use certificates::certificate_problems;
 pub use instance::TargetState;
 pub use node::node_health;
 

@@ -40,8 +40,6 @@ pub enum ApiError {
     #[error("{0}")]
     InvalidBalancer(String),
     #[error("{0}")]
-    BackendName(String),
-    #[error("{0}")]
     Malformed(#[from] MalformedMessage),
     #[error(transparent)]
     TooNew(#[from] TooNew),
@@ -120,7 +118,6 @@ impl ApiError {
             Self::LastTarget { .. } => (Code::FailedPrecondition, "E0312"),
             Self::InvalidSpec(_) => (Code::InvalidArgument, "E0100"),
             Self::InvalidBalancer(_) => (Code::InvalidArgument, "E0322"),
-            Self::BackendName(_) => (Code::FailedPrecondition, "E0323"),
             Self::Malformed(_) => (Code::InvalidArgument, "E0505"),
             Self::TooNew(_) => (Code::FailedPrecondition, "E0310"),
             Self::TooOld(_) => (Code::FailedPrecondition, "E0606"),
@@ -189,7 +186,6 @@ impl ApiError {
             }
             Self::InvalidSpec(_) => "check the file with `flotilla app validate -f FILE`",
             Self::InvalidBalancer(_) => "see `flotilla balancer add --help`",
-            Self::BackendName(_) => "`flotilla explain E0323` says how backends are named",
             Self::Malformed(_) => "use a `flotilla` of the same version as the nodes",
             Self::TooNew(TooNew::NotFinalized { .. }) => {
                 "to give up the way back, run `flotilla cluster finalize`"

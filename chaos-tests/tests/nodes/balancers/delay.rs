@@ -1,14 +1,11 @@
 //! Measures the sync delay of load balancers: from when the leader knows that a node serves until the change is
 //! observed in the balancer.
 
-use flotilla_chaos_tests::{client::get, peers, process::TestFleet, spec};
+use flotilla_chaos_tests::{client::get, peers, process::TestFleet};
 
 use super::support::{fleet_with_web, wait_for_balancer};
 
 const CHANGES: usize = 60;
-/// Number of load balancer endpoint updates that one app change causes in this test: one per node, because the change
-/// moves the app to another port on each node.
-const UPDATES_PER_CHANGE: u64 = 3;
 
 /// Returns the leader's histogram of load balancer update delays: ascending upper bounds in seconds, with cumulative
 /// counts.
@@ -34,15 +31,16 @@ fn quantile(buckets: &[(f64, u64)], percent: u64) -> f64 {
     buckets.iter().find(|(_, count)| *count >= rank).unwrap().0 * 1000.0
 }
 
-async fn measure(fleet: &TestFleet, echo: std::net::SocketAddr, balancer: &str) {
+async fn measure(fleet: &TestFleet, balancer: &str) {
     let all = ["n1 ready", "n2 ready", "n3 ready"];
     wait_for_balancer(fleet, balancer, "in sync", &all).await;
     let before = delay_histogram(fleet, balancer).await;
-    for change in 0..CHANGES {
-        let port = if change % 2 == 0 { "8081" } else { "8080" };
-        fleet.apply(&spec::app("web", port, &[echo], "")).await.assert_exit(0);
+    for _ in 0..CHANGES / 2 {
+        fleet.cli("node drain n2 --quiet-for 1h --deadline 3h --no-wait".split(' ')).await.assert_exit(0);
+        wait_for_balancer(fleet, balancer, "in sync", &["n1 ready", "n2 drain", "n3 ready"]).await;
+        fleet.cli(["node", "undrain", "n2"]).await.assert_exit(0);
+        wait_for_balancer(fleet, balancer, "in sync", &all).await;
     }
-    wait_for_balancer(fleet, balancer, "in sync", &all).await;
     let mut after = delay_histogram(fleet, balancer).await;
     for ((_, count), (_, before)) in after.iter_mut().zip(&before) {
         *count -= before;
@@ -53,7 +51,7 @@ async fn measure(fleet: &TestFleet, echo: std::net::SocketAddr, balancer: &str) 
         quantile(&after, 50),
         quantile(&after, 99)
     );
-    assert!(changes >= CHANGES as u64 * UPDATES_PER_CHANGE / 2, "{changes}");
+    assert!(changes >= CHANGES as u64 / 2, "{changes}");
 }
 
 /// Measures how long HAProxy and Envoy take to apply endpoint updates. Run it with `cargo test --release --workspace
@@ -64,13 +62,13 @@ async fn manual_haproxy_and_envoy_follow_within() {
     if peers::program("haproxy").is_none() || peers::program("envoy").is_none() {
         return;
     }
-    let (fleet, echo) = fleet_with_web().await;
+    let (fleet, _echo) = fleet_with_web().await;
     let haproxy = super::haproxy::start(&fleet, 6).unwrap();
     super::haproxy::add(&fleet, &haproxy).await;
-    measure(&fleet, echo.address(), "edge").await;
+    measure(&fleet, "edge").await;
     drop(haproxy);
     fleet.cli(["balancer", "remove", "edge"]).await.assert_exit(0);
     let _envoy = super::envoy::start(&fleet, false).unwrap();
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
-    measure(&fleet, echo.address(), "mesh").await;
+    measure(&fleet, "mesh").await;
 }

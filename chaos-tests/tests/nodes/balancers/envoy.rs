@@ -69,7 +69,7 @@ static_resources:
     type: EDS
     connect_timeout: 2s
     common_lb_config: {{ healthy_panic_threshold: {{ value: 0 }} }}
-    eds_cluster_config: {{ service_name: web, eds_config: {{ ads: {{}}, resource_api_version: V3 }} }}
+    eds_cluster_config: {{ service_name: tcp_8080, eds_config: {{ ads: {{}}, resource_api_version: V3 }} }}
   - name: fleet
     type: STATIC
     connect_timeout: 1s

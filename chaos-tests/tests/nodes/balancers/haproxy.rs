@@ -48,8 +48,8 @@ defaults
     option redispatch 1
 frontend web_in
     bind {frontend}
-    default_backend web
-backend web
+    default_backend tcp_8080
+backend tcp_8080
     balance roundrobin
     {template}
 ",
@@ -126,7 +126,7 @@ async fn assert_tracks_the_nodes(program: &str) {
     let haproxy = start_program(program, &fleet, 2).unwrap();
     add(&fleet, &haproxy).await;
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
-    let state = haproxy.runtime_command("show servers state web").await.unwrap();
+    let state = haproxy.runtime_command("show servers state tcp_8080").await.unwrap();
     assert!(state.contains(" flotilla1 ") && state.contains(" flotilla2 "), "{state}");
     assert!(state.contains(" flotilla-n"), "{state}");
     wait_until_forwarding(haproxy.frontend).await;
@@ -221,7 +221,8 @@ async fn haproxy_is_synced_again_after_a_reload() {
     .await;
     // The balancer status may still describe the old worker, so query the new one directly.
     eventually("the new worker has the nodes", SOON, async || {
-        let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
+        let state =
+            haproxy.runtime_command("show servers state tcp_8080").await.map_err(|err| err.to_string())?;
         let serving = fleet.nodes().iter().filter(|node| {
             // The server is running (state 2) and has its weight.
             let address = format!(" {} 2 ", node.cluster_address().ip());
@@ -335,7 +336,8 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
         line.split(' ').nth(6).and_then(|admin| admin.parse::<u32>().ok()).is_some_and(|admin| admin & 1 == 1)
     };
     eventually("the new leader has put the paused node into maintenance", SOON, async || {
-        let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
+        let state =
+            haproxy.runtime_command("show servers state tcp_8080").await.map_err(|err| err.to_string())?;
         if is_in_maintenance(&state) { Ok(()) } else { Err(state) }
     })
     .await;
@@ -417,7 +419,7 @@ async fn the_proxy_header_is_turned_on_and_off_without_a_failed_request() {
     for trusted in ["127.0.0.0/8", "192.0.2.0/24"] {
         apply("accept", trusted).await;
         eventually("HAProxy sends the header", SOON, async || {
-            let servers = haproxy.runtime_command("show servers state web").await.unwrap();
+            let servers = haproxy.runtime_command("show servers state tcp_8080").await.unwrap();
             let is_replaced =
                 servers.matches(".proxy ").count() == 3 && servers.matches(" flotilla-n").count() == 3;
             if is_replaced { Ok(()) } else { Err(servers) }

@@ -44,10 +44,10 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
 
     let frontend = std::net::SocketAddr::from((fleet.spare_address(9), 8080));
     let module = peers::nginx_stream_module();
-    fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
+    fleet.file("upstreams.conf", "upstream tcp_8080 { server 127.0.0.1:1 down; }\n");
     let config = format!(
         "{module}pid {};\nerror_log stderr;\ndaemon off;\nworker_processes 1;\nevents {{}}\nstream {{\n    include \
-         {};\n    server {{ listen {frontend}; proxy_pass web; proxy_next_upstream on; }}\n}}\n",
+         {};\n    server {{ listen {frontend}; proxy_pass tcp_8080; proxy_next_upstream on; }}\n}}\n",
         path("nginx.pid"),
         path("upstreams.conf")
     );
@@ -91,7 +91,7 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
     Load::tcp([frontend]).operations(300).run().await.assert_clean();
 
     // If nginx rejects its main configuration, the previous one stays in effect and the error is reported.
-    fleet.file("nginx.conf", &config.replace("proxy_pass web", "proxy_passes web"));
+    fleet.file("nginx.conf", &config.replace("proxy_pass tcp_8080", "proxy_passes tcp_8080"));
     fleet.node_mut(2).start().await;
     eventually("the error is reported", SOON, async || {
         let status = super::support::status(&fleet, "local").await;

@@ -1,21 +1,17 @@
-//! Tests what a load balancer learns about a port, and the names under which it knows one.
+//! Tests what a load balancer learns about a port.
 
 use std::time::Duration;
 
 use flotilla_chaos_tests::{
     client::{get, get_with_host},
     load::Load,
-    origin, peers,
+    origin,
     poll::eventually,
     process::{SOON, TestFleet},
     spec,
 };
 use http::StatusCode;
 
-use super::{
-    haproxy::{self, ALL_READY},
-    support::wait_for_balancer,
-};
 use crate::PROGRAM;
 
 async fn wait_for_readyz(fleet: &TestFleet, query: &str, expected: &str) {
@@ -93,25 +89,6 @@ async fn the_clients_of_an_app_never_reach_the_app_without_hosts() {
         })
         .await;
     }
-}
-
-#[tokio::test]
-async fn a_backend_name_of_version_0_3_keeps_its_meaning() {
-    if peers::program("haproxy").is_none() {
-        return;
-    }
-    let (fleet, echo) = (TestFleet::start(PROGRAM, 3).await, origin::Echo::start("echo"));
-    let app = |name, listen| spec::app(name, listen, &[echo.address()], "");
-    fleet.apply(&app("web", "8080, 8443")).await.assert_exit(0);
-    fleet.apply(&app("web-8443", "9000")).await.assert_exit(1).assert_contains("E0323");
-    fleet.apply(&app("web", "8080")).await.assert_exit(0);
-
-    let haproxy = haproxy::start(&fleet, 4).unwrap();
-    haproxy::add(&fleet, &haproxy).await;
-    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
-    // The backend `web` would then send the clients of port 8080 to port 8081.
-    fleet.apply(&app("web", "8081, 8080")).await.assert_exit(1).assert_contains("E0323");
-    fleet.apply(&app("web", "8080, 8081")).await.assert_exit(0);
 }
 
 #[tokio::test]

@@ -60,9 +60,9 @@ pub(super) fn start_haproxy(fleet: &TestFleet, program: &Path, proxies: &str) ->
 async fn a_managed_haproxy_forwards_the_first_http_challenge() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let proxies = [("web".to_owned(), HTTP_PORT), (format!("web-{TLS_PORT}"), TLS_PORT)].map(|(name, port)| {
+    let proxies = [HTTP_PORT, TLS_PORT].map(|port| {
         format!(
-            "listen {name}\n bind {}:{port}\n balance leastconn\n default-server check inter 1s rise 2 send-proxy-v2\n \
+            "listen tcp_{port}\n bind {}:{port}\n balance leastconn\n default-server check inter 1s rise 2 send-proxy-v2\n \
              server-template flotilla 3 127.0.0.1:1 disabled\n",
             balancer_ip(&fleet)
         )
@@ -95,12 +95,13 @@ async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
 async fn a_managed_nginx_forwards_the_first_tls_challenge() {
     let Some(nginx) = peers::program("nginx") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
-    let upstreams = fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
+    let upstreams =
+        fleet.file("upstreams.conf", &format!("upstream tcp_{TLS_PORT} {{ server 127.0.0.1:1 down; }}\n"));
     let pid = fleet.directory().join("nginx.pid").display().to_string();
     let module = peers::nginx_stream_module();
     let config = format!(
         "{module}pid {pid};\nerror_log stderr;\ndaemon off;\nevents {{}}\nstream {{\n include {upstreams};\n \
-         server {{ listen {}:{TLS_PORT}; proxy_pass web; proxy_protocol on; }}\n}}\n",
+         server {{ listen {}:{TLS_PORT}; proxy_pass tcp_{TLS_PORT}; proxy_protocol on; }}\n}}\n",
         balancer_ip(&fleet)
     );
     let config = fleet.file("nginx.conf", &config);

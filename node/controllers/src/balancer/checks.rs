@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_proxy::Concern;
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet};
+use flotilla_raft_store::{Balancer, BalancerKind};
 use flotilla_spec::AppName;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -197,7 +197,7 @@ async fn handle_agent_check(
 ) -> std::io::Result<()> {
     let subject = match settings.apps.len() {
         1 => settings.apps.first().cloned().map(Subject::App),
-        _ => read_subject(state, &mut stream).await?.filter(|subject| match subject {
+        _ => parse_request(&read_line(&mut stream).await?).filter(|subject| match subject {
             Subject::App(app) | Subject::AppOnPort(app, _) => {
                 settings.apps.is_empty() || settings.apps.contains(app)
             }
@@ -219,16 +219,11 @@ async fn handle_agent_check(
     Ok(())
 }
 
-async fn read_subject(state: &Balancers, stream: &mut TcpStream) -> std::io::Result<Option<Subject>> {
-    let line = read_line(stream).await?;
-    Ok(parse_request(&state.local.served.borrow().fleet, &line))
-}
-
 /// Parses an app's name, a backend's such as `tcp_443` or `tcp_443.web`, or the parameters of `/readyz`: `port=443`,
 /// `app=web` or `port=443&app=web`.
-fn parse_request(fleet: &Fleet, line: &str) -> Option<Subject> {
+fn parse_request(line: &str) -> Option<Subject> {
     if !line.contains('=') {
-        return names::parse(fleet, line.trim());
+        return names::parse(line.trim());
     }
     let (mut app, mut port) = (None, None);
     for parameter in line.trim().split('&') {
@@ -333,11 +328,8 @@ mod tests {
     fn an_agent_check_names_an_app_or_a_port_and_no_app_name_is_a_port() {
         use flotilla_raft_store::PortId;
         let app = |name| AppName::parse(name).unwrap();
-        let mut scenario = crate::balancer::testing::Scenario::default();
-        scenario.deploy("web", "8080, 8443", "");
         for (line, expected) in [
             ("web\r", Some(Subject::App(app("web")))),
-            ("web-8443", Some(Subject::AppOnPort(app("web"), PortId::tcp(8443)))),
             ("web-9", Some(Subject::App(app("web-9")))),
             ("443", Some(Subject::App(app("443")))),
             ("port=443", Some(Subject::Port(PortId::tcp(443)))),
@@ -348,7 +340,7 @@ mod tests {
             ("port=https", None),
             ("prot=443", None),
         ] {
-            assert_eq!(parse_request(&scenario.log.fleet, line), expected, "{line}");
+            assert_eq!(parse_request(line), expected, "{line}");
         }
     }
 }

@@ -81,13 +81,11 @@ pub(crate) fn balance_to_pb(
     balancer: &Balancer,
     services: &[Service],
 ) -> v1::BalanceRequest {
-    let (legacy, others): (Vec<_>, Vec<_>) = services.iter().partition(|service| service.is_legacy());
     v1::BalanceRequest {
         envelope,
         term,
         balancer: Some(balancer_to_pb(name, balancer, |node| fleet.node_name(node))),
-        services: legacy.into_iter().map(service_to_pb).collect(),
-        port_services: others.into_iter().map(service_to_pb).collect(),
+        services: services.iter().map(service_to_pb).collect(),
     }
 }
 

@@ -16,7 +16,6 @@ use super::{
     names,
     ranking::outranked,
     readiness::{Health, Listener, NodeReadiness, NodeStatus, observed_status, ports_of},
-    status::Server,
 };
 use crate::cluster::observed::{ImpairedApps, ObservedState};
 
@@ -32,8 +31,6 @@ pub struct Services {
     pub services: Vec<Service>,
     /// Reasons why some cluster nodes cannot be added as backends of an external load balancer.
     pub problems: Vec<String>,
-    /// Names of version 0.3 that two stored apps have. Each stays with the app of which it names a further port.
-    pub(super) ambiguous: BTreeSet<String>,
     /// When the leader last detected a change in where external load balancers should send traffic; used to measure how
     /// long the change takes to reach them.
     pub(crate) changed_at: Option<tokio::time::Instant>,
@@ -101,13 +98,9 @@ impl Service {
         self.protocol == Protocol::Udp
     }
 
-    pub(crate) fn is_legacy(&self) -> bool {
-        names::is_legacy(&self.name)
-    }
-
     /// Whether this is the service that a new configuration has for its port.
     pub(super) fn is_primary(&self) -> bool {
-        self.app.is_none() || self.port == 0 && !self.is_legacy()
+        self.app.is_none() || self.port == 0
     }
 
     pub(super) fn port_id(&self) -> PortId {
@@ -168,17 +161,6 @@ impl Services {
             |service: &&Service| apps.is_empty() || service.app.as_ref().is_none_or(|app| apps.contains(app));
         self.services.iter().filter(is_included).cloned().collect()
     }
-
-    /// Returns a problem for each ambiguous name that a balancer with these servers uses.
-    pub(super) fn ambiguous_names(&self, servers: &[Server]) -> Vec<String> {
-        let used = self.ambiguous.iter().filter(|name| servers.iter().any(|server| server.service == **name));
-        used.map(|name| {
-            format!(
-                "`{name}` is an app and a port of another: name the backend after its port, as in `tcp_443`"
-            )
-        })
-        .collect()
-    }
 }
 
 /// Computes the services from the reports that the leader has.
@@ -217,8 +199,7 @@ pub(super) fn compute<'a>(
     let expected = fleet.recovery.expected.iter();
     let expected: Vec<_> =
         expected.filter_map(|(id, one)| Some((Node::new(*id, fleet.members.get(id)?)?, &one.apps))).collect();
-    let mut builder =
-        Builder { unreported, services: BTreeMap::new(), ambiguous: BTreeSet::new(), ports: BTreeMap::new() };
+    let mut builder = Builder { unreported, services: BTreeMap::new(), ports: BTreeMap::new() };
     for (name, app) in &fleet.apps {
         // The names exist even while no node serves them, because configurations refer to them.
         let spec = fleet.serving_spec(app).unwrap_or_else(|| fleet.current_spec(app));
@@ -251,7 +232,7 @@ pub(super) fn compute<'a>(
             builder.add_listener(on_nodes[0].listener.spec, on_nodes[0].listener.entry, on_nodes);
         }
     }
-    let (mut services, ambiguous) = builder.finish();
+    let mut services = builder.finish();
     let plain: BTreeSet<String> =
         fleet.apps.keys().flat_map(|app| plain_during_rollout(fleet, app)).collect();
     for service in &mut services {
@@ -259,7 +240,7 @@ pub(super) fn compute<'a>(
             service.proxy_protocol = ProxyMode::Off;
         }
     }
-    Services { index: fleet.index, services, problems, ambiguous, changed_at: None }
+    Services { index: fleet.index, services, problems, changed_at: None }
 }
 
 /// Returns the names of the ports that take no PROXY header in one of the two versions of a running rollout. Any node
@@ -297,7 +278,6 @@ struct OnNode<'a> {
 struct Builder<'a> {
     unreported: EndpointState,
     services: BTreeMap<String, Service>,
-    ambiguous: BTreeSet<String>,
     /// The listeners of all apps on each fixed port of each node.
     ports: BTreeMap<(PortId, NodeId), Vec<OnNode<'a>>>,
 }
@@ -306,19 +286,11 @@ impl<'a> Builder<'a> {
     /// Adds `spec.listen[entry]` under all its names, with the nodes that have it.
     fn add_listener(&mut self, spec: &AppSpec, entry: usize, on_nodes: &[OnNode<'a>]) {
         let listen = &spec.listen[entry];
-        let legacy = (names::legacy(spec, entry), PortId::of(listen, listen.port));
-        let own = ports_of(listen, listen.port).map(|port| (names::of_app_port(spec, entry, port), port));
-        for (name, port) in own.chain([legacy]) {
+        for port in ports_of(listen, listen.port) {
             let new = |name: &String| Service::new(name, Some(&spec.name), listen, port);
-            let service = self.services.entry(name).or_insert_with_key(new);
-            // Apps are added in the order of their names, so `web` precedes `web-8443`.
-            if service.app.as_ref() != Some(&spec.name) {
-                self.ambiguous.insert(service.name.clone());
-            } else if service.is_udp() == port.is_udp {
-                let endpoints =
-                    on_nodes.iter().filter_map(|on| on.endpoint(on.listener.health, self.unreported));
-                endpoints.for_each(|endpoint| service.add(endpoint, proxy_mode(listen, port)));
-            }
+            let service = self.services.entry(names::of_app_port(spec, entry, port)).or_insert_with_key(new);
+            let endpoints = on_nodes.iter().filter_map(|on| on.endpoint(on.listener.health, self.unreported));
+            endpoints.for_each(|endpoint| service.add(endpoint, proxy_mode(listen, port)));
         }
         for port in ports_of(listen, listen.port).filter(|port| port.number != 0) {
             self.services
@@ -330,7 +302,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn finish(mut self) -> (Vec<Service>, BTreeSet<String>) {
+    fn finish(mut self) -> Vec<Service> {
         for (&(port, _), apps) in &self.ports {
             let health = apps[0].readiness.combine(port, apps.iter().map(|app| app.listener.health));
             let endpoint = health.and_then(|health| apps[0].endpoint(health, self.unreported));
@@ -343,7 +315,7 @@ impl<'a> Builder<'a> {
         }
         self.services.values_mut().for_each(Service::drop_replaced);
         self.services.values_mut().for_each(Service::fail_open);
-        (self.services.into_values().collect(), self.ambiguous)
+        self.services.into_values().collect()
     }
 }
 

@@ -65,11 +65,11 @@ pub fn complete(program: Program, fleet: &Fleet, services: &[Service]) -> Export
     export
 }
 
-/// Renders the servers of each service, under all of its names.
+/// Renders the servers of each port, and of each app that may need a backend of its own.
 pub fn servers_only(program: Program, fleet: &Fleet, services: &[Service]) -> Export {
     let services = layout::with_apps(services).into_iter().filter(|service| {
-        // HAProxy checks every server that is listed, so a third name is only for the apps that may need it.
-        service.is_primary() || service.is_legacy() || layout::is_restricted(fleet, service)
+        // HAProxy checks every server that is listed, so a second name is only for the apps that may need it.
+        service.is_primary() || layout::is_restricted(fleet, service)
     });
     match program {
         Program::Haproxy => Export { text: haproxy::backends(services), notes: Vec::new() },
@@ -78,11 +78,11 @@ pub fn servers_only(program: Program, fleet: &Fleet, services: &[Service]) -> Ex
     }
 }
 
-/// Renders the services as JSON: under their names of version 0.3 in `items`, and under the others in `ports`.
+/// Renders the services as JSON: those of single apps in `items`, and all of them in `ports`.
 pub fn service_list(services: &[Service], index: u64) -> String {
-    let (items, ports): (Vec<_>, Vec<_>) =
-        layout::with_apps(services).into_iter().partition(|one| one.is_legacy());
-    let [items, ports] = [items, ports].map(|list| list.into_iter().map(service_to_json).collect::<Vec<_>>());
+    let services = layout::with_apps(services);
+    let items = Vec::from_iter(services.iter().copied().filter(|one| one.app.is_some()).map(service_to_json));
+    let ports = Vec::from_iter(services.into_iter().map(service_to_json));
     pretty(
         &json!({ "apiVersion": "flotilla/v1", "kind": "ServiceList", "index": index, "items": items, "ports": ports }),
     )

@@ -152,7 +152,7 @@ impl LeavingNode<'_> {
             let routes = balancer.routes.as_ref()?;
             let is_up =
                 |name: &String| routes.get(name).into_iter().flatten().any(|(_, route)| *route == Route::Up);
-            let has_own = backends.iter().any(|[_, own, legacy]| is_up(own) || is_up(legacy));
+            let has_own = backends.iter().any(|[_, own]| is_up(own));
             (has_own || is_up(&names::of_port(port))).then_some(has_own)
         });
         let is_followed = managed.min() == Some(true);

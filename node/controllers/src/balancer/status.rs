@@ -12,10 +12,7 @@ use flotilla_raft_store::{Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 
-use super::{
-    desired::{Endpoint, EndpointState, Service},
-    names::NamesInUse,
-};
+use super::desired::{Endpoint, EndpointState, Service};
 use crate::cluster::observed::{ObservedBalancer, Route, Routes};
 
 /// Status of one external load balancer, as observed by this leader in its current Raft term.
@@ -180,16 +177,5 @@ impl BalancerStatuses {
                 .unwrap_or_default(),
         });
         observed.collect()
-    }
-
-    /// Returns the names for which a balancer had a backend when it was last observed.
-    pub fn names_in_use(&self) -> NamesInUse {
-        let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let names = states.iter().map(|(balancer, status)| {
-            let present =
-                status.servers.iter().filter(|server| server.observed != ObservedServerState::Absent);
-            (balancer.clone(), present.map(|server| server.service.clone()).collect())
-        });
-        names.collect()
     }
 }

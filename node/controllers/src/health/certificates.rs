@@ -32,7 +32,7 @@ fn is_expired(certificate: &v1::Certificate, now: Timestamp) -> bool {
 }
 
 /// Returns the health problems of the listed certificates, such as expiry. `now` is the wall-clock time.
-pub fn certificate_problems(listed: &v1::ListCertificatesReply, now: Timestamp) -> Vec<HealthProblem> {
+pub(crate) fn certificate_problems(listed: &v1::ListCertificatesReply, now: Timestamp) -> Vec<HealthProblem> {
     listed.certificates.iter().filter_map(|certificate| problem(certificate, now)).collect()
 }
 

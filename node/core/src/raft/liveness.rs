@@ -127,11 +127,6 @@ impl Liveness {
         self.current(node).is_some_and(|heartbeat| heartbeat.stuck_since.is_none())
     }
 
-    /// Time since the leader last received a status report from a node; `None` if it has received none.
-    pub fn since_last_report(&self, node: NodeId) -> Option<Duration> {
-        Some(self.last(node)?.received_at.elapsed())
-    }
-
     /// Time since a node was last known to be healthy; `None` if it has not reported to this leader.
     pub(crate) fn since_healthy(&self, node: NodeId) -> Option<Duration> {
         self.last(node).map(|last| last.stuck_since.unwrap_or(last.received_at).elapsed())

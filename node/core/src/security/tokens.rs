@@ -121,7 +121,7 @@ pub fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
     invitation.uses > 0 && is_unexpired(invitation, now)
 }
 
-pub fn is_unexpired(invitation: &Invitation, now: Clocks) -> bool {
+pub(crate) fn is_unexpired(invitation: &Invitation, now: Clocks) -> bool {
     now.fleet < invitation.until
         && IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires)
 }

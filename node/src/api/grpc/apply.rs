@@ -20,7 +20,7 @@ use crate::{
         context::{ControlPlane, NodeContext},
         convert, secrets,
     },
-    balancer::{export::export_warnings, hosts, names},
+    balancer::{export::export_warnings, hosts},
     certificates,
     cluster::reports::Reports,
     coordinator::{
@@ -263,7 +263,6 @@ fn to_change(
     sender: Sender,
 ) -> Result<Change, Status> {
     sync_hold::prepare(fleet, &mut changes, sender);
-    check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
     hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
     let mut placer = Placer::new(control, fleet);
     let apps = changes
@@ -275,16 +274,6 @@ fn to_change(
         })
         .collect::<Result<_, Status>>()?;
     Ok(sync_hold::command(apps, sender))
-}
-
-/// Rejects new specs, or deletions (`None`), that would redirect a backend of a load balancer.
-pub(super) fn check_backend_names<'a>(
-    control: &ControlPlane,
-    fleet: &Fleet,
-    changes: impl IntoIterator<Item = (&'a AppName, Option<&'a AppSpec>)>,
-) -> Result<(), ApiError> {
-    let in_use = control.balancers.statuses.names_in_use();
-    names::check(fleet, &changes.into_iter().collect(), &in_use).map_err(ApiError::BackendName)
 }
 
 /// Rejects an app spec that needs an extension (such as a custom layer) that one of the app's nodes lacks. Nodes that

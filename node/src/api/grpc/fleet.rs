@@ -116,7 +116,6 @@ impl fleet_server::Fleet for Service {
         caller.check_app(&app)?;
         let before = caller.fleet();
         let current = find_app(&before, &app)?;
-        apply::check_backend_names(&caller.control, &before, [(&app, None)])?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
         match caller.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(apply::with_warnings(
@@ -154,10 +153,8 @@ impl fleet_server::Fleet for Service {
         })
         .await?;
         crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;
-        apply::check_backend_names(&caller.control, &fleet, [(&app, Some(&*earlier.spec))])?;
         crate::balancer::hosts::check(&fleet, [&*earlier.spec]).map_err(|why| rejected(&why))?;
         let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
-        // Resolve the target version here, because a member of an older release would choose a different one.
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
         match caller.propose(request_id(request.request), authorized.bind(change)).await? {

@@ -255,8 +255,7 @@ impl Peer for Service {
         sync::check_term(&fleet, request.term).map_err(to_status)?;
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
         let (name, balancer) = balancer::convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
-        let services = balancer::convert::services([request.services, request.port_services].concat())
-            .map_err(ApiError::from)?;
+        let services = balancer::convert::services(request.services).map_err(ApiError::from)?;
         debug!(%from, term = request.term, balancer = name, "syncing a balancer on behalf of the leader");
         let authority = sync::Authority::Leader { term: request.term };
         let outcome =

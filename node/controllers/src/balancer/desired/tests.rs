@@ -32,7 +32,7 @@ fn names(scenario: &Scenario) -> Vec<String> {
     scenario.services().services.into_iter().map(|service| service.name).collect()
 }
 
-const WEB: [&str; 3] = ["tcp_8080", "tcp_8080.web", "web"];
+const WEB: [&str; 2] = ["tcp_8080", "tcp_8080.web"];
 const ALL_READY: &str = "n1:8080 Ready, n2:8080 Ready, n3:8080 Ready";
 
 #[test]
@@ -55,7 +55,7 @@ fn every_port_has_its_names() {
     let https = r#"{"port":443,"protocol":"http","tls":{"http3":true}}"#;
     let scenario = with_web(&format!(r#"{https}, 0, 53, "udp:53", 0"#));
     let expected = "tcp_443 tcp_443.web tcp_53 tcp_53.web tcp_auto.web tcp_auto2.web udp_443 udp_443.web udp_53 \
-                    udp_53.web web web-2 web-5 web-53 web-udp-53";
+                    udp_53.web";
     assert_eq!(names(&scenario).join(" "), expected);
 }
 
@@ -99,7 +99,7 @@ fn a_shared_port_outlives_its_apps_and_their_targets_but_needs_all_of_them_loade
     scenario.shift("blog", generation, &[N2]);
     check(&scenario, &WEB, ALL_READY);
     scenario.report_assignments();
-    check(&scenario, &["tcp_8080.blog", "blog"], "n2:8080 Ready");
+    check(&scenario, &["tcp_8080.blog"], "n2:8080 Ready");
     scenario.fail_targets(N2, "web");
     check(&scenario, &["tcp_8080"], ALL_READY);
     scenario.report(N3).rotation.incomplete_ports = Arc::new([PortId::tcp(8080)].into());
@@ -127,9 +127,9 @@ fn a_port_keeps_its_nodes_while_the_ports_around_it_change() {
         let generation = scenario.apply("web", listen, "", &NODES);
         scenario.shift("web", generation, &[N2]);
         scenario.report_assignments();
-        check(&scenario, &WEB[..2], ALL_READY);
+        check(&scenario, &WEB, ALL_READY);
         scenario.roll_out("web");
-        check(&scenario, &WEB[..2], ALL_READY);
+        check(&scenario, &WEB, ALL_READY);
     }
 }
 
@@ -139,18 +139,9 @@ fn a_moved_port_moves_node_by_node_as_each_shifts() {
     let generation = scenario.apply("web", "9090, 0", "", &NODES);
     scenario.shift("web", generation, &[N2]);
     scenario.report_assignments();
-    check(&scenario, &["web"], "n1:8080 Ready, n2:9090 Ready, n3:8080 Ready");
     check(&scenario, &["tcp_8080"], "n1:8080 Ready, n3:8080 Ready");
     check(&scenario, &["tcp_9090"], "n2:9090 Ready");
-    check(&scenario, &["web-2", "tcp_auto.web"], "n1:20000 Ready, n2:20000 Ready, n3:20000 Ready");
-}
-
-#[test]
-fn a_stored_app_that_is_named_like_a_port_does_not_get_its_clients() {
-    let mut scenario = with_web("8443, 8080");
-    scenario.deploy("web-8080", "9000", "");
-    check(&scenario, &["web-8080"], ALL_READY);
-    assert_eq!(Vec::from_iter(scenario.services().ambiguous), ["web-8080"]);
+    check(&scenario, &["tcp_auto.web"], "n1:20000 Ready, n2:20000 Ready, n3:20000 Ready");
 }
 
 #[test]
@@ -203,11 +194,11 @@ fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certifica
     scenario.report_assignments();
     check(&scenario, &["tcp_80", "tcp_443"], "");
     scenario.observed.reports.values_mut().for_each(|report| report.applied_index = scenario.log.fleet.index);
-    check(&scenario, &["tcp_80", "web"], "n1:80 Ready, n2:80 Ready, n3:80 Ready");
+    check(&scenario, &["tcp_80", "tcp_80.web"], "n1:80 Ready, n2:80 Ready, n3:80 Ready");
     check(&scenario, &["tcp_8080"], "");
     scenario.observed.reports.remove(&N2);
     scenario.report(N3).stopping = true;
-    check(&scenario, &["tcp_443", "web-443"], "n1:443 Ready");
+    check(&scenario, &["tcp_443", "tcp_443.web"], "n1:443 Ready");
     issue(&mut scenario.log.fleet);
     check(&scenario, &["tcp_80", "tcp_443"], "");
 }

@@ -84,7 +84,7 @@ impl<'a> Layout<'a> {
     ) -> Self {
         let services = with_apps(services);
         let mut apps = BTreeMap::<PortId, Vec<&Service>>::new();
-        for service in services.iter().filter(|one| !one.is_primary() && !one.is_legacy()) {
+        for service in services.iter().filter(|one| !one.is_primary()) {
             apps.entry(service.port_id()).or_default().push(service);
         }
         let ports = services.iter().filter(|service| service.app.is_none());
@@ -181,7 +181,7 @@ impl<'a> Backend<'a> {
 
 /// Leaves out the ports that none of the listed apps has.
 pub(super) fn with_apps(services: &[Service]) -> Vec<&Service> {
-    let of_apps = services.iter().filter(|service| service.app.is_some() && !service.is_legacy());
+    let of_apps = services.iter().filter(|service| service.app.is_some());
     let ports: BTreeSet<PortId> = of_apps.map(Service::port_id).collect();
     services.iter().filter(|service| service.app.is_some() || ports.contains(&service.port_id())).collect()
 }

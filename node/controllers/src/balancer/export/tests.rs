@@ -30,7 +30,7 @@ fn assert_has(text: &str, part: &str) {
 }
 
 #[test]
-fn a_list_of_servers_has_the_state_of_each_under_both_names() {
+fn a_list_of_servers_has_the_state_of_each() {
     let scenario = impaired();
     let [haproxy, nginx, envoy] = PROGRAMS
         .map(|program| servers_only(program, &scenario.log.fleet, &scenario.services().services).text);
@@ -46,7 +46,7 @@ backend {name}
 "
         )
     };
-    assert_eq!(haproxy, backend("tcp_8080") + &backend("web"));
+    assert_eq!(haproxy, backend("tcp_8080"));
     let upstream = |name| {
         format!(
             "# `{name}` takes PROXY headers: `proxy_protocol on;` in the server with `proxy_pass {name};`.
@@ -60,9 +60,9 @@ upstream {name} {{
 "
         )
     };
-    assert_eq!(nginx, upstream("tcp_8080") + &upstream("web"));
+    assert_eq!(nginx, upstream("tcp_8080"));
     let envoy: Value = serde_json::from_str(&envoy).unwrap();
-    let hosts = &envoy["resources"][1]["endpoints"][0]["lb_endpoints"];
+    let hosts = &envoy["resources"][0]["endpoints"][0]["lb_endpoints"];
     let statuses: Vec<&Value> = (0..3).map(|host| &hosts[host]["health_status"]).collect();
     assert_eq!(statuses, ["HEALTHY", "DRAINING", "UNHEALTHY"]);
 }

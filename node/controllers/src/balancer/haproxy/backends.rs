@@ -15,9 +15,7 @@ pub(super) fn select<'a>(
     // HAProxy does not balance UDP.
     let services = || services.iter().filter(|service| !service.is_udp());
     let mut selected = BTreeMap::new();
-    // With `{port}` in the template, a backend matches two services. The one that is not legacy does not depend on the
-    // order of the ports.
-    for service in services().filter(|one| !one.is_legacy()).chain(services().filter(|one| one.is_legacy())) {
+    for service in services() {
         for name in backend_names(template, service).into_iter().filter(|name| existing.contains_key(name)) {
             selected.entry(name).or_insert(service);
         }
@@ -34,12 +32,11 @@ pub(super) fn select<'a>(
     selected
 }
 
-/// Returns the names that a service's backend may have. `{app}` is the name of the service; beside `{port}` it is the
-/// name of the app, as in version 0.3.
+/// Returns the names that a service's backend may have. `{app}` is the name of the service; beside `{port}` it may
+/// also be the name of the app.
 fn backend_names(template: &str, service: &Service) -> Vec<String> {
     let by_app = service.app.as_ref().filter(|_| template.contains("{port}"));
-    let by_service = (by_app.is_none() || !service.is_legacy()).then_some(service.name.as_str());
-    let names = by_service.into_iter().chain(by_app.map(|app| app.as_str()));
+    let names = [service.name.as_str()].into_iter().chain(by_app.map(|app| app.as_str()));
     names.map(|name| expand(template, name, service.port)).collect()
 }
 
@@ -66,9 +63,14 @@ mod tests {
                 selected.iter().map(|(backend, one)| format!("{backend}={}", one.name)).collect();
             assert_eq!(selected, expected);
         };
-        check("{app}", &["web"], &["web", "web-8443", "stats"], &["web=web", "web-8443=web-8443"]);
+        check("{app}", &["web"], &["web", "stats"], &["tcp_8080=tcp_8080", "tcp_8443=tcp_8443"]);
         check("{app}", &["web"], &["tcp_8080"], &["tcp_8080=tcp_8080", "tcp_8443=tcp_8443"]);
-        check("{app}", &["db"], &["db", "tcp_8080", "web"], &["db=db", "tcp_8080=tcp_8080"]);
+        check(
+            "{app}",
+            &["db"],
+            &["tcp_5432.db", "tcp_8080", "tcp_8080.web"],
+            &["tcp_5432.db=tcp_5432.db", "tcp_8080=tcp_8080"],
+        );
         check("be_{app}", &["db"], &["db", "tcp_5432"], &["be_tcp_5432=tcp_5432"]);
         check(
             "{app}_{port}",
