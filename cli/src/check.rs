@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
-use flotilla_api::v1::{Finding, HealthReply, ListTargetsRequest, NodeSurvey, SurveyRequest, Target};
+use flotilla_api::{
+    state::RolloutState,
+    v1::{Finding, HealthReply, ListRolloutsRequest, ListTargetsRequest, NodeSurvey, SurveyRequest, Target},
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +23,6 @@ mod rules;
 
 /// Interval at which `flotilla check --wait` repeats its diagnostic checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The prefix of a node's section title in the `flotilla check` report. It is followed by the node's name.
-const MACHINE_SECTION: &str = "machine of ";
 
 /// Check the cluster, its data plane and the machines of its nodes
 ///
@@ -57,6 +58,8 @@ struct FleetSnapshot {
     /// The health of the fleet; empty if `flotilla check` examines only one node.
     health: HealthReply,
     targets: Vec<Target>,
+    /// The apps whose newest rollout is paused.
+    paused: BTreeSet<String>,
     now_ms: u64,
     /// Whether `flotilla check` queried only one node (`--local`) instead of the whole cluster.
     is_local: bool,
@@ -64,8 +67,20 @@ struct FleetSnapshot {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Section {
-    pub(crate) name: String,
-    pub(crate) checks: Vec<Check>,
+    name: String,
+    /// The node whose machine the checks are about.
+    node: Option<String>,
+    checks: Vec<Check>,
+}
+
+impl Section {
+    pub(crate) fn new(name: impl Into<String>, checks: Vec<Check>) -> Self {
+        Self { name: name.into(), node: None, checks }
+    }
+
+    fn of_machine(node: &str, checks: Vec<Check>) -> Self {
+        Self { name: format!("machine of {node}"), node: Some(node.to_owned()), checks }
+    }
 }
 
 /// The result of one diagnostic check of `flotilla check`.
@@ -146,6 +161,11 @@ async fn fetch_snapshot(client: &Client, is_local: bool) -> Result<FleetSnapshot
         let request = ListTargetsRequest::default();
         let targets = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
         (snapshot.targets, snapshot.now_ms) = (targets.targets, targets.now_ms);
+        let request = ListRolloutsRequest::default();
+        let rollouts =
+            client.read(async |channel| fleet(channel).list_rollouts(request.clone()).await).await?.rollouts;
+        let paused = rollouts.into_iter().filter(|rollout| rollout.state() == RolloutState::Paused);
+        snapshot.paused = paused.map(|rollout| rollout.app).collect();
     }
     Ok(snapshot)
 }
@@ -184,7 +204,7 @@ fn document(sections: &[Section]) -> Value {
 /// line, and lists a result that several machines share once.
 fn render(sections: &[Section], style: Style, is_short: bool) -> String {
     let (mut text, mut listed) = (String::new(), BTreeSet::new());
-    for Section { name, checks } in sections {
+    for Section { name, checks, .. } in sections {
         if !is_short {
             text += &format!("{}\n{}\n", style.bold(name), "-".repeat(name.chars().count()));
         }
@@ -222,7 +242,7 @@ fn render(sections: &[Section], style: Style, is_short: bool) -> String {
 fn machines_with(check: &Check, sections: &[Section]) -> String {
     let is_same = |other: &Check| other.code == check.code && other.message == check.message;
     let sections = sections.iter().filter(|section| section.checks.iter().any(is_same));
-    let nodes: Vec<_> = sections.filter_map(|section| section.name.strip_prefix(MACHINE_SECTION)).collect();
+    let nodes: Vec<_> = sections.filter_map(|section| section.node.as_deref()).collect();
     if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) }
 }
 
@@ -237,7 +257,7 @@ mod tests {
             Check::problem("W0712", "no node reaches a:1", "flotilla target list web"),
             Check::warning("W0703", "a small backlog", "sysctl"),
         ];
-        let sections = [Section { name: "cluster".to_owned(), checks }];
+        let sections = [Section::new("cluster", checks)];
         assert_eq!(
             render(&sections, Style::PLAIN, false),
             "\
@@ -260,10 +280,7 @@ Status: 1 problem, 1 warning
     #[test]
     fn short_output_lists_a_warning_once_with_the_nodes_that_have_it() {
         let sections = [("n1", "a small backlog"), ("n2", "few files"), ("n3", "a small backlog")].map(
-            |(node, message)| Section {
-                name: format!("{MACHINE_SECTION}{node}"),
-                checks: vec![Check::warning("W0703", message, "sysctl")],
-            },
+            |(node, message)| Section::of_machine(node, vec![Check::warning("W0703", message, "sysctl")]),
         );
         let expected = "‼ n1, n3: a small backlog\n‼ n2: few files\nStatus: 3 warnings\n";
         assert_eq!(render(&sections, Style::PLAIN, true), expected);

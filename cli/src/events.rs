@@ -13,7 +13,7 @@ use crate::{
     client::fleet,
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    humanize::{local_time, with_versions},
+    humanize::local_time,
     json,
     output::{Format, Output, json_line},
     table::{self, number, or_dash, text},
@@ -147,8 +147,7 @@ impl EventTable {
         let row = |event: &Event| {
             let time = text(local_time(event.time_ms, zone));
             let app = text(format!("{:app$}", or_dash(&event.app)));
-            let message =
-                text(with_versions(&event.message, |generation| event.versions.get(&generation).copied()));
+            let message = text(&event.message);
             if !is_wide {
                 return vec![time, app, message];
             }
@@ -176,7 +175,7 @@ mod tests {
             event(1, "", "n1", "node n1 became the leader (term 1)"),
             event(2, "mail-relay", "", "version 1 accepted"),
         ];
-        let second = [event(3, "web", "n2", "node n2 is releasing generation 7")];
+        let second = [event(3, "web", "n2", "node n2 is releasing version 7")];
         let mut event_table = EventTable::new(Output::new(Format::Table, false, true, ColorChoice::Never));
         assert_eq!(
             event_table.render(&first, &TimeZone::UTC),
@@ -187,12 +186,12 @@ mod tests {
         assert_eq!(event_table.render(&[], &TimeZone::UTC), "");
         assert_eq!(
             event_table.render(&second, &TimeZone::UTC),
-            "1970-01-01 00:00:03  web         node n2 is releasing generation 7\n"
+            "1970-01-01 00:00:03  web         node n2 is releasing version 7\n"
         );
         let mut wide = EventTable::new(Output::new(Format::Wide, false, false, ColorChoice::Never));
         assert_eq!(
             wide.render(&second, &TimeZone::UTC),
-            "3  1970-01-01 00:00:03  web  n2  node n2 is releasing generation 7\n"
+            "3  1970-01-01 00:00:03  web  n2  node n2 is releasing version 7\n"
         );
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-pub(crate) use flotilla_api::with_versions;
 use jiff::{Timestamp, tz::TimeZone};
 
 /// Formats an elapsed time in stopwatch style: `0:38`, `1:02:09`.
@@ -118,20 +117,5 @@ mod tests {
     #[test]
     fn an_out_of_range_timestamp_is_clamped_and_does_not_panic() {
         assert!(rfc3339(u64::MAX).starts_with("9999-12-"));
-    }
-
-    #[test]
-    fn known_generations_are_shown_as_versions() {
-        let text =
-            with_versions("generation 19: worse than generation 190, or a generation ago", |generation| {
-                (generation == 19).then_some(2)
-            });
-        assert_eq!(text, "version 2: worse than generation 190, or a generation ago");
-        let text =
-            with_versions("generation 20 is rolling back to 10: slow", |generation| Some(generation / 10));
-        assert_eq!(text, "version 2 is rolling back to version 1: slow");
-        let text =
-            with_versions("1.0 % of 100 requests failed; with generation 5 0.9 % of 1000", |_| Some(1));
-        assert_eq!(text, "1.0 % of 100 requests failed; with version 1: 0.9 % of 1000");
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     client::fleet,
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    humanize::{local_time, plural, rfc3339, with_versions},
+    humanize::{local_time, plural, rfc3339},
     output::{Format, Output, json_line},
     table::{self, number, or_dash, text},
 };
@@ -238,8 +238,7 @@ impl LogTable {
             let time =
                 format!("{}.{:03}", local_time(record.time_us / 1000, zone), record.time_us / 1000 % 1000);
             let is_event = record.kind() == Kind::Event;
-            let (summary, version) =
-                (describe_record(record), |generation| record.versions.get(&generation).copied());
+
             let status = if record.status == 0 { "-".to_owned() } else { record.status.to_string() };
             let duration = if is_event { "-".to_owned() } else { format_duration(record.took_us) };
             vec![
@@ -249,11 +248,7 @@ impl LogTable {
                 text(format!("{:client$}", or_dash(&record.client))),
                 number(format!("{status:>6}")),
                 number(format!("{duration:>8}")),
-                text(if self.output.format == Format::Wide {
-                    summary
-                } else {
-                    with_versions(&summary, version)
-                }),
+                text(describe_record(record)),
             ]
         };
         let rows = records.iter().map(row).collect();

@@ -161,7 +161,7 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
             checks.push(Check::pass(summary));
         }
         checks.extend(notes.into_iter().map(Check::pass));
-        sections.push(Section { name: path.display().to_string(), checks });
+        sections.push(Section::new(path.display().to_string(), checks));
         file = ConfigFile::read(path).unwrap_or_default();
         if !file.join.addresses.is_empty() {
             let checks = file
@@ -170,7 +170,7 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
                 .iter()
                 .map(|member| check_reachable(&crate::globals::normalize_address(member)))
                 .collect();
-            sections.push(Section { name: "members to join".to_owned(), checks });
+            sections.push(Section::new("members to join", checks));
         }
     }
     let free_min = file.limits.free_space_min_bytes.unwrap_or(FREE_BYTES_MIN);
@@ -185,7 +185,7 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
     if checks.is_empty() {
         checks.push(Check::pass("open file limit, disk space and kernel settings are sufficient"));
     }
-    sections.push(Section { name: "this machine".to_owned(), checks });
+    sections.push(Section::new("this machine", checks));
     print_report(&sections, globals)
 }
 

@@ -1,8 +1,11 @@
 //! `flotilla status`: the whole fleet on one screen.
 
-use flotilla_api::v1::{
-    BalancerStatus, Certificate, ClusterStatusReply, DomainSummary, Format, HealthReply,
-    ListBalancersRequest, ListCertificatesRequest, ListRolloutsRequest, Rollout, SummarizeDomainsRequest,
+use flotilla_api::{
+    state::{HealthSource, RolloutState},
+    v1::{
+        BalancerStatus, Certificate, ClusterStatusReply, DomainSummary, Format, HealthReply,
+        ListBalancersRequest, ListCertificatesRequest, ListRolloutsRequest, Rollout, SummarizeDomainsRequest,
+    },
 };
 use serde_json::{Value, json};
 
@@ -93,7 +96,9 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     let mut cluster = client.cluster_status().await?;
     cluster.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     // A link that has passed the short reply of the leader may lose a longer one.
-    let is_current = |health: &HealthReply, _: &HealthReply| health.source == "leader" || cluster.leader == 0;
+    let is_current = |health: &HealthReply, _: &HealthReply| {
+        health.source() == HealthSource::Leader || cluster.leader == 0
+    };
     let mut health = client.prefer(async || health::fetch(&client).await, is_current).await?;
     let (rollouts, certificates, balancers, domains, format) = Box::pin(futures_util::future::join5(
         client.read(async |channel| fleet(channel).list_rollouts(ListRolloutsRequest::default()).await),
@@ -109,7 +114,7 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     .await;
     let mut rollouts = rollouts?.rollouts;
     health::add_context_to_hints(&mut health.problems, globals);
-    rollouts.retain(|rollout| !rollout.finished || rollout.state == "paused");
+    rollouts.retain(|rollout| !rollout.finished || rollout.state() == RolloutState::Paused);
     Ok(FleetStatus {
         upgrade: format.ok().filter(|format| format.downgrade_possible),
         cluster,
@@ -123,7 +128,7 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
 
 impl FleetStatus {
     fn has_leader(&self) -> bool {
-        self.health.source == "leader"
+        self.health.source() == HealthSource::Leader
     }
 
     fn exit(&self) -> Exit {

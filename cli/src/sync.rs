@@ -8,6 +8,7 @@
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
 use flotilla_api::{
+    state::AppState,
     sync::Sender,
     v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome},
 };
@@ -307,7 +308,7 @@ fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(
 fn prunable_apps(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let is_prunable = |app: &&App| {
-        is_owned_by(app, name) && app.state != "deleting" && !desired.contains(app.name.as_str())
+        is_owned_by(app, name) && app.state() != AppState::Deleting && !desired.contains(app.name.as_str())
     };
     apps.iter().filter(is_prunable).cloned().collect()
 }

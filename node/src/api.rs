@@ -9,5 +9,6 @@ pub(crate) mod diagnostics;
 mod fleet_health;
 pub(crate) mod grpc;
 pub(crate) mod http;
+mod migration;
 pub(crate) mod scrape;
 pub(crate) mod secrets;

@@ -434,6 +434,10 @@ pub enum Rejection {
     #[error("{why}")]
     Team { why: String },
     #[error("{why}")]
+    DomainConflict { why: String },
+    #[error("{why}")]
+    NoSuchSecret { why: String },
+    #[error("{why}")]
     QuotaExceeded { why: String },
     /// The command is stale: after it was proposed, the leader of another Raft term took over the coordination of
     /// rollouts.

@@ -201,7 +201,6 @@ async fn tables_list_nodes_by_name_and_show_versions_instead_of_generations() {
     fleet.cli(["events", "web"]).await.assert_contains("version 1 is serving");
     let logs = fleet.cli(["logs", "web"]).await.assert_contains("version 1 is serving");
     assert!(!logs.stdout.contains("generation"), "{logs}");
-    fleet.cli(["logs", "web", "-o", "wide"]).await.assert_contains("generation");
     for command in ["status", "node ls", "app describe web", "app ports", "rollout status web", "target list"]
     {
         let output = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0);

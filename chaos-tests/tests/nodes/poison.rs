@@ -104,7 +104,7 @@ async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let reason = format!("node {victim}: went down while shifting to generation");
+    let reason = format!("node {victim}: went down while shifting to version");
     eventually("the wait is explained", SOON, async || {
         let status = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
         if status.stdout.contains(&reason) { Ok(()) } else { Err(status) }

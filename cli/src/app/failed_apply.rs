@@ -2,10 +2,7 @@
 
 use flotilla_api::v1::App;
 
-use crate::{
-    humanize::{printable, with_versions},
-    output::Output,
-};
+use crate::{humanize::printable, output::Output};
 
 /// Formats an app's version for display: `12`, or `11 (12 failed)` if applying version 12 failed and version 11 is
 /// serving.
@@ -26,8 +23,5 @@ pub(crate) fn warn_of_failed_applies<'a>(output: &Output, apps: impl IntoIterato
 
 /// Returns why the app's last apply failed, or `None` if it did not.
 pub(super) fn failure_message(app: &App) -> Option<String> {
-    let versions = [(app.wanted, app.version), (app.serving, app.serving_version)];
-    let version =
-        |generation| versions.iter().find(|(known, _)| *known == generation).map(|(_, version)| *version);
-    Some(printable(&with_versions(&app.failed_apply.as_ref()?.message, version)))
+    Some(printable(&app.failed_apply.as_ref()?.message))
 }

@@ -8,7 +8,7 @@ use flotilla_api::{
     v1::{Finding, HealthProblem, NodeSurvey, Target, TargetSetting},
 };
 
-use super::{Check, FleetSnapshot, MACHINE_SECTION, Section};
+use super::{Check, FleetSnapshot, Section};
 use crate::humanize::{age, plural, printable};
 
 /// Maximum clock skew between two nodes that `flotilla check` tolerates, in milliseconds. With more skew, the nodes'
@@ -27,8 +27,8 @@ const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];
 
 pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
     let mut sections = vec![
-        Section { name: "cluster".to_owned(), checks: check_cluster(snapshot) },
-        Section { name: "data plane".to_owned(), checks: check_data_plane(snapshot) },
+        Section::new("cluster", check_cluster(snapshot)),
+        Section::new("data plane", check_data_plane(snapshot)),
     ];
     for survey in snapshot.surveys.iter().filter(|survey| survey.silent.is_empty()) {
         let machine_findings = survey
@@ -40,7 +40,7 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
         if checks.is_empty() {
             checks.push(Check::pass("open file limit, disk, kernel settings and certificates are OK"));
         }
-        sections.push(Section { name: format!("{MACHINE_SECTION}{}", survey.node), checks });
+        sections.push(Section::of_machine(&survey.node, checks));
     }
     sections
 }
@@ -178,7 +178,12 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
         checks.push(Check::warning("W0721", message, "flotilla cluster status"));
         return checks;
     }
-    let problems: Vec<Check> = snapshot.health.problems.iter().filter_map(check_traffic_problem).collect();
+    let problems: Vec<Check> = snapshot
+        .health
+        .problems
+        .iter()
+        .filter_map(|problem| check_traffic_problem(problem, &snapshot.paused))
+        .collect();
     let has = |code| problems.iter().any(|check| check.code == code);
     let apps = &snapshot.health.apps;
     if !has("W0713")
@@ -221,7 +226,7 @@ fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
 }
 
 /// Converts a health problem of apps, targets, certificates or external load balancers to a result of `flotilla check`.
-fn check_traffic_problem(problem: &HealthProblem) -> Option<Check> {
+fn check_traffic_problem(problem: &HealthProblem, paused: &BTreeSet<String>) -> Option<Check> {
     let severity = problem.known_severity();
     let is_critical = severity == Severity::Critical;
     let (code, fails) = match problem.kind()? {
@@ -229,7 +234,8 @@ fn check_traffic_problem(problem: &HealthProblem) -> Option<Check> {
         ProblemKind::DiscoveryError => ("W0712", false),
         ProblemKind::AppDown | ProblemKind::AppDegraded => ("W0713", true),
         ProblemKind::RolloutFailed | ProblemKind::RolloutStuck => ("W0713", is_critical),
-        ProblemKind::RolloutPaused if problem.message.ends_with("by a user") => ("W0713", false),
+        // A rollout that only waits to be promoted has the same kind.
+        ProblemKind::RolloutPaused if problem.apps.iter().any(|app| paused.contains(app)) => ("W0713", false),
         ProblemKind::CertificateExpired | ProblemKind::CertificateExpiring => {
             (CERTIFICATE_EXPIRY, is_critical)
         }

@@ -1,6 +1,10 @@
 //! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
-use flotilla_api::v1::{self, ClusterStatusReply, HealthReply, Node};
+use flotilla_api::{
+    health::ProblemKind,
+    state::{ClusterHealth, HealthSource, NodeState, TrustState},
+    v1::{self, ClusterStatusReply, HealthReply, Node},
+};
 
 use super::finalize;
 use crate::{
@@ -99,7 +103,11 @@ fn document(
 }
 
 fn exit_of(reply: &ClusterStatusReply) -> Exit {
-    if is_from_leader(reply) && reply.health != "no quorum" { Exit::Done } else { Exit::NoLeader }
+    if is_from_leader(reply) && reply.health() != ClusterHealth::NoQuorum {
+        Exit::Done
+    } else {
+        Exit::NoLeader
+    }
 }
 
 fn render(reply: &ClusterStatusReply, health: Option<&HealthReply>, output: &Output) -> String {
@@ -116,15 +124,16 @@ fn render(reply: &ClusterStatusReply, health: Option<&HealthReply>, output: &Out
 fn render_warnings(reply: &ClusterStatusReply, health: Option<&HealthReply>, output: &Output) -> String {
     let style = output.stdout;
     let problems = match health {
-        Some(health) => {
-            health::render_problems(health.problems.iter().filter(|one| one.kind != "alarm"), output)
-        }
+        Some(health) => health::render_problems(
+            health.problems.iter().filter(|one| one.kind() != ProblemKind::Alarm),
+            output,
+        ),
         None => reply.troubles.iter().map(|problem| format!("{} {problem}\n", style.yellow("!"))).collect(),
     };
-    let security_warning = match reply.trust.as_str() {
-        "open" => format!("{} {INSECURE_WARNING}\n", style.yellow("!")),
-        "securing" => format!("{} {SECURING_WARNING}\n", style.yellow("!")),
-        _ => String::new(),
+    let security_warning = match reply.trust() {
+        Some(TrustState::Open) => format!("{} {INSECURE_WARNING}\n", style.yellow("!")),
+        Some(TrustState::Securing) => format!("{} {SECURING_WARNING}\n", style.yellow("!")),
+        Some(TrustState::Closed) | None => String::new(),
     };
     super::alarm::render(&reply.alarms, style) + &problems + &security_warning
 }
@@ -141,7 +150,7 @@ fn render_summary(reply: &ClusterStatusReply, health: Option<&HealthReply>, styl
         };
         return format!("{name}   {leader} (term {term})   {} voters   commit {commit}", reply.voters);
     }
-    if reply.health == "no quorum" {
+    if reply.health() == ClusterHealth::NoQuorum {
         let state = style.red(&format!("{answered_by} has no quorum"));
         return format!(
             "{name}   {state} (term {term})   {}/{} voters   commit {commit}   {}",
@@ -150,7 +159,8 @@ fn render_summary(reply: &ClusterStatusReply, health: Option<&HealthReply>, styl
             style.red(BLOCKED)
         );
     }
-    let fleet_state = health.filter(|health| health.source == "leader").map(|health| &health.state);
+    let fleet_state =
+        health.filter(|health| health.source() == HealthSource::Leader).map(|health| &health.state);
     let health = health::render_state(fleet_state.unwrap_or(&reply.health), style);
     let tolerates = match reply.tolerates {
         0 if reply.voters_live <= reply.voters / 2 => style.red(BLOCKED),
@@ -174,10 +184,10 @@ fn row(node: &Node, commit: u64) -> Vec<table::TableCell> {
     let has_reported = node.report_age_ms.is_some();
     let if_reported = |value: String| if has_reported { value } else { "-".to_owned() };
     let shown_state = match (health::node_state(node), node.report_age_ms) {
-        (state, Some(ms)) if state.ends_with("(unreachable)") => {
+        (state, Some(ms)) if health::is_unreachable(node) => {
             format!("{} for {})", state.trim_end_matches(')'), age(ms))
         }
-        _ if node.state == "draining" => node.state.clone(),
+        _ if node.state() == NodeState::Draining => node.state.clone(),
         (state, _) => state.to_owned(),
     };
     vec![

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use flotilla_api::v1::{Rollout, RolloutStep};
+use flotilla_api::{
+    state::{Readiness, RolloutState, StepState},
+    v1::{Rollout, RolloutStep},
+};
 
 use crate::{
-    humanize::{clock_time, plural, with_versions},
+    humanize::{clock_time, plural},
     style::Style,
 };
 
@@ -22,28 +25,26 @@ pub(crate) enum RolloutOutcome {
 }
 
 pub(crate) fn rollout_outcome(rollout: &Rollout) -> RolloutOutcome {
-    match rollout.state.as_str() {
-        "completed" => RolloutOutcome::Completed,
-        "rolled back" => RolloutOutcome::RolledBack,
-        "paused" => RolloutOutcome::Paused,
-        "superseded" => RolloutOutcome::Superseded,
-        _ => RolloutOutcome::Failed,
+    match rollout.state() {
+        Some(RolloutState::Completed) => RolloutOutcome::Completed,
+        Some(RolloutState::RolledBack) => RolloutOutcome::RolledBack,
+        Some(RolloutState::Paused) => RolloutOutcome::Paused,
+        Some(RolloutState::Superseded) => RolloutOutcome::Superseded,
+        Some(
+            RolloutState::Failed
+            | RolloutState::Progressing
+            | RolloutState::RollingBack
+            | RolloutState::InProgress,
+        )
+        | None => RolloutOutcome::Failed,
     }
 }
 
-/// Prepares a rollout for text output. Sorts its nodes by name, and replaces the internal config generation ids in its
-/// messages with the app version numbers that users see.
+/// Sorts the nodes of a rollout, and what it waits for.
 pub(crate) fn for_display(rollout: &Rollout) -> Rollout {
-    let versions = [(rollout.from, rollout.from_version), (rollout.to, rollout.to_version)];
-    let version =
-        |generation| versions.iter().find(|(known, _)| *known == generation).map(|(_, version)| *version);
     let mut shown = rollout.clone();
     shown.steps.sort_by(|one, other| one.node.cmp(&other.node));
     shown.waiting.sort();
-    let details = shown.steps.iter_mut().map(|step| &mut step.detail);
-    for message in details.chain(&mut shown.waiting).chain([&mut shown.reason]) {
-        *message = with_versions(message, version);
-    }
     shown
 }
 
@@ -97,7 +98,8 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
     let mut lines = Vec::new();
     match rollout_outcome(rollout) {
         RolloutOutcome::Completed => {
-            let nodes = plural(rollout.steps.iter().filter(|step| step.step == "done").count(), "node");
+            let nodes =
+                plural(rollout.steps.iter().filter(|step| step.step() == StepState::Done).count(), "node");
             let next = if rollout.from_version == 0 {
                 format!("Details: {flotilla} app describe {app}")
             } else {
@@ -119,7 +121,7 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
             ));
         }
         RolloutOutcome::Paused => {
-            let done = rollout.steps.iter().filter(|step| step.step == "done").count();
+            let done = rollout.steps.iter().filter(|step| step.step() == StepState::Done).count();
             let (red, all) = (style.red("✗"), rollout.steps.len());
             lines.push(format!(
                 "{red} {app} {version} failed after {took} and is paused: done on {done} of {all} nodes"
@@ -144,7 +146,7 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
             .into_iter()
             .map(|(reason, nodes)| format!("  {}: {reason}", nodes.join(" "))),
     );
-    for step in rollout.steps.iter().filter(|step| step.step != "failed") {
+    for step in rollout.steps.iter().filter(|step| step.step() != StepState::Failed) {
         let warning = |warning| format!("{} {}: {warning}", style.yellow("!"), step.node);
         lines.extend(step.warnings.iter().map(warning));
     }
@@ -174,12 +176,8 @@ pub(crate) enum Detail {
 
 /// Whether a node's step is more than routine.
 fn is_notable(step: &RolloutStep) -> bool {
-    let reasons = step.detail.split_once(": ").map_or("", |(_, reasons)| reasons);
-    let is_undecided =
-        reasons.split("; ").all(|reason| reason.starts_with("checking ") || reason.starts_with("resolving "));
-    let is_held_up =
-        step.step == "preparing" && step.readiness != "ready" && !is_undecided && !step.detail.is_empty();
-    step.step == "failed" || !step.live || is_held_up || !matches!(step.percent, 0 | 100)
+    let is_held_up = step.step() == StepState::Preparing && step.is_blocked;
+    step.step() == StepState::Failed || !step.live || is_held_up || !matches!(step.percent, 0 | 100)
 }
 
 /// Returns one logfmt line (`key=value` pairs) for each change in a rollout's progress since the earlier snapshot
@@ -199,7 +197,8 @@ pub(crate) fn change_log_lines(
         let previous =
             before.and_then(|before| before.steps.iter().find(|previous| previous.node == step.node));
         // Once a step has failed, changes of its readiness are not worth a line.
-        let readiness = |step: &RolloutStep| (step.step != "failed").then(|| step.readiness.clone());
+        let readiness =
+            |step: &RolloutStep| (step.step() != StepState::Failed).then(|| step.readiness.clone());
         let same = previous.is_some_and(|previous| {
             (
                 &previous.step,
@@ -231,10 +230,17 @@ pub(crate) fn change_log_lines(
     let previous_waiting: Vec<String> = before
         .map(|before| before.waiting.iter().map(|reason| without_digits(reason)).collect())
         .unwrap_or_default();
-    let waiting =
-        current.waiting.iter().filter(|reason| detail == Detail::Full || reason.contains("to be promoted"));
+    let waiting = current.waiting.iter().filter(|_| detail == Detail::Full);
     for reason in waiting.filter(|reason| !previous_waiting.contains(&without_digits(reason))) {
         lines.push(line(format!("waiting={}", logfmt_value(reason))));
+    }
+    if detail == Detail::Brief
+        && current.awaits_promotion
+        && before.is_none_or(|before| !before.awaits_promotion)
+    {
+        let Rollout { app, to_version, .. } = current;
+        let reason = format!("version {to_version} waits to be promoted: `flotilla rollout promote {app}`");
+        lines.push(line(format!("waiting={}", logfmt_value(&reason))));
     }
     if before.is_none_or(|before| before.state != current.state) {
         let mut rest = format!("phase={}", logfmt_value(&current.state));
@@ -249,7 +255,8 @@ pub(crate) fn change_log_lines(
 /// Groups the nodes on which a rollout failed by the reason for their failure.
 fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
-    let failed = rollout.steps.iter().filter(|step| step.step == "failed" && !step.detail.is_empty());
+    let failed =
+        rollout.steps.iter().filter(|step| step.step() == StepState::Failed && !step.detail.is_empty());
     for step in failed {
         match groups.iter_mut().find(|(reason, _)| *reason == step.detail) {
             Some((_, nodes)) => nodes.push(&step.node),
@@ -268,7 +275,11 @@ fn has_distinct_reason(rollout: &Rollout) -> bool {
 
 /// Returns the nodes that are down and have not finished their part of the rollout. A rollout completes without them.
 fn down_nodes(rollout: &Rollout) -> impl Iterator<Item = &str> {
-    rollout.steps.iter().filter(|step| !step.live && step.step != "done").map(|step| step.node.as_str())
+    rollout
+        .steps
+        .iter()
+        .filter(|step| !step.live && step.step() != StepState::Done)
+        .map(|step| step.node.as_str())
 }
 
 pub(crate) fn versions(rollout: &Rollout) -> String {
@@ -279,27 +290,27 @@ pub(crate) fn versions(rollout: &Rollout) -> String {
 }
 
 fn has_no_report(step: &RolloutStep) -> bool {
-    !step.live && step.readiness == "unknown"
+    !step.live && step.readiness() == Readiness::Unknown
 }
 
 fn status_symbol(step: &RolloutStep, style: Style) -> String {
-    match step.step.as_str() {
-        "done" if has_no_report(step) => style.yellow("?"),
-        "done" => style.green("✓"),
-        "failed" => style.red("✗"),
-        "preparing" => style.dim("·"),
-        _ => style.yellow("●"),
+    match step.step() {
+        Some(StepState::Done) if has_no_report(step) => style.yellow("?"),
+        Some(StepState::Done) => style.green("✓"),
+        Some(StepState::Failed) => style.red("✗"),
+        Some(StepState::Preparing) => style.dim("·"),
+        Some(StepState::Ready | StepState::Shifting | StepState::Monitoring) | None => style.yellow("●"),
     }
 }
 
 fn status_text(rollout: &Rollout, step: &RolloutStep, style: Style) -> String {
-    if !step.live && step.step != "done" && !rollout.unreported {
+    if !step.live && step.step() != StepState::Done && !rollout.unreported {
         return style.yellow("down, not waited for");
     }
-    match (step.readiness.as_str(), step.detail.as_str()) {
+    let is_known = step.readiness() != Readiness::Unknown;
+    match (if is_known { step.readiness.as_str() } else { "" }, step.detail.as_str()) {
         _ if has_no_report(step) => style.yellow("unknown: no current report"),
-        ("" | "unknown", "") => String::new(),
-        ("" | "unknown", detail) => detail.to_owned(),
+        ("", detail) => detail.to_owned(),
         (readiness, "") => readiness.to_owned(),
         (readiness, detail) => format!("{readiness}: {detail}"),
     }
@@ -309,9 +320,11 @@ fn status_text(rollout: &Rollout, step: &RolloutStep, style: Style) -> String {
 /// from the expected digest.
 fn digest_text(step: &RolloutStep, style: Style) -> String {
     let short = step.digest.get(..12).unwrap_or(&step.digest);
-    match (step.readiness.as_str(), step.digest_matches) {
-        ("ready" | "serving", true) => format!("  {}", style.dim(&format!("digest {short}"))),
-        ("ready" | "serving", false) if !short.is_empty() => {
+    match (step.readiness(), step.digest_matches) {
+        (Some(Readiness::Ready | Readiness::Serving), true) => {
+            format!("  {}", style.dim(&format!("digest {short}")))
+        }
+        (Some(Readiness::Ready | Readiness::Serving), false) if !short.is_empty() => {
             format!("  {}", style.red(&format!("digest {short} does not match")))
         }
         _ => String::new(),
@@ -322,13 +335,13 @@ fn digest_text(step: &RolloutStep, style: Style) -> String {
 /// condition for `--wait=ready`.
 pub(crate) fn is_ready(rollout: &Rollout) -> bool {
     let mut live = rollout.steps.iter().filter(|step| step.live).peekable();
-    let reached = |step: &RolloutStep| !matches!(step.step.as_str(), "preparing" | "failed");
-    rollout.state == "progressing" && live.peek().is_some() && live.all(reached)
+    let reached = |step: &RolloutStep| !matches!(step.step(), Some(StepState::Preparing | StepState::Failed));
+    rollout.state() == RolloutState::Progressing && live.peek().is_some() && live.all(reached)
 }
 
 /// Lists the nodes that have not finished the rollout yet, each with its status.
 pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
-    let pending = rollout.steps.iter().filter(|step| step.step != "done");
+    let pending = rollout.steps.iter().filter(|step| step.step() != StepState::Done);
     let describe = |step: &RolloutStep| {
         let status = status_text(rollout, step, Style::PLAIN);
         if status.is_empty() {
@@ -422,7 +435,7 @@ mod tests {
                 down,
             ],
         );
-        current.waiting = vec!["node n2: generation 7 waits for 1 target".to_owned()];
+        current.waiting = vec!["node n2: version 7 waits for 1 target".to_owned()];
         assert_eq!(render_summary(&current, Style::PLAIN), "web  12 → 13   progressing");
         let held = Rollout { awaits_promotion: true, ..current.clone() };
         assert_eq!(render_summary(&held, Style::PLAIN), "web  12 → 13   awaiting promotion");
@@ -433,7 +446,7 @@ mod tests {
             "  ✓ n1      done        serving
   · n2      preparing   preparing: no target is up yet
   · node-3  preparing   down, not waited for
-  waiting node n2: generation 7 waits for 1 target"
+  waiting node n2: version 7 waits for 1 target"
         );
     }
 
@@ -514,8 +527,23 @@ mod tests {
             ]
         );
 
-        let brief = |before, current| change_log_lines(before, current, "T", Detail::Brief);
+        let brief = |before: Option<&Rollout>, current: &Rollout| {
+            change_log_lines(before, current, "T", Detail::Brief)
+        };
         assert_eq!(brief(None, &before), ["time=T app=web version=13 phase=progressing"]);
+
+        let mut held = before.clone();
+        held.steps = vec![step("n1", "preparing", "preparing", "checking a:1")];
+        assert!(brief(Some(&before), &held).is_empty());
+        held.steps[0].is_blocked = true;
+        held.awaits_promotion = true;
+        assert_eq!(
+            brief(Some(&before), &held),
+            [
+                "time=T app=web version=13 node=n1 phase=preparing readiness=preparing detail=\"checking a:1\"",
+                "time=T app=web version=13 waiting=\"version 13 waits to be promoted: `flotilla rollout promote web`\"",
+            ]
+        );
 
         let mut countdown = before.clone();
         countdown.waiting = vec!["n1: 4 s of 10 s".to_owned()];

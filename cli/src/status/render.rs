@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use flotilla_api::{
     health::Severity,
+    state::{AppHealthState, BalancerState, NodeHealthState, StepState},
     v1::{AppHealth, BalancerStatus, Certificate, NodeHealth, OldProcess, Rollout},
 };
 
@@ -75,7 +76,7 @@ fn nodes(status: &FleetStatus, output: &Output) -> String {
     let mut nodes: Vec<&NodeHealth> = status.health.nodes.iter().collect();
     let summary = count_by_state(nodes.iter().map(|node| &node.state));
     if nodes.len() > ROWS_MAX && output.format != Format::Wide {
-        nodes.retain(|node| node.state != "healthy");
+        nodes.retain(|node| node.state() != NodeHealthState::Healthy);
     }
     let row = |health: &NodeHealth| {
         let node =
@@ -122,10 +123,17 @@ fn old_processes(status: &FleetStatus, output: &Output) -> String {
 /// Counts the apps by state, and lists those that are not healthy, the worst first.
 fn apps(status: &FleetStatus, output: &Output) -> String {
     let all = &status.health.apps;
-    let is_listed =
-        |app: &&AppHealth| output.format == Format::Wide || status.has_leader() && app.state != "healthy";
+    let is_listed = |app: &&AppHealth| {
+        output.format == Format::Wide || status.has_leader() && app.state() != AppHealthState::Healthy
+    };
     let mut listed: Vec<&AppHealth> = all.iter().filter(is_listed).collect();
-    listed.sort_by_key(|app| (app.state != "down", app.state != "degraded", app.state == "healthy"));
+    listed.sort_by_key(|app| {
+        (
+            app.state() != AppHealthState::Down,
+            app.state() != AppHealthState::Degraded,
+            app.state() == AppHealthState::Healthy,
+        )
+    });
     let row = |app: &AppHealth| {
         let nodes = format!("{}/{}", app.nodes_serving, app.nodes_desired);
         vec![text(&app.name), state(&app.state), text(nodes), text(or_dash(&app.reason))]
@@ -138,7 +146,7 @@ fn apps(status: &FleetStatus, output: &Output) -> String {
 fn rollouts(rollouts: &[Rollout], output: &Output) -> String {
     let row = |rollout: &Rollout| {
         let rollout = follow::for_display(rollout);
-        let done = rollout.steps.iter().filter(|step| step.step == "done").count();
+        let done = rollout.steps.iter().filter(|step| step.step() == StepState::Done).count();
         vec![
             text(&rollout.app),
             text(follow::versions(&rollout)),
@@ -174,7 +182,9 @@ fn certificates(all: &[Certificate], now_ms: u64, output: &Output) -> String {
 }
 
 fn balancers(all: &[BalancerStatus], output: &Output) -> String {
-    let states = all.iter().map(|status| if status.state == "asks" { "polling" } else { &status.state });
+    let states = all
+        .iter()
+        .map(|status| if status.state() == BalancerState::Polling { "polling" } else { &status.state });
     section("Balancers", &count_by_state(states), &[], Vec::new(), output)
 }
 
@@ -205,7 +215,7 @@ fn count_by_state<'a, T: AsRef<str> + ?Sized + 'a>(states: impl Iterator<Item = 
     let mut counts = BTreeMap::<&str, usize>::new();
     states.for_each(|state| *counts.entry(state.as_ref()).or_default() += 1);
     let mut counts = Vec::from_iter(counts);
-    counts.sort_by_key(|(state, count)| (*state != "healthy", usize::MAX - count));
+    counts.sort_by_key(|(state, count)| (*state != AppHealthState::Healthy.name(), usize::MAX - count));
     let parts: Vec<String> = counts.iter().map(|(state, count)| format!("{count} {state}")).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }

@@ -15,30 +15,6 @@ include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 /// The protobuf definitions, including comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Replaces each `generation N` (an internal config generation number) in a node's message with the app version that
-/// users see. `version` maps a generation to its version; a generation without one is left as it is.
-pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> String {
-    // This event names its second generation by the number alone.
-    let message = match message.starts_with("generation ") && !message.contains("back to generation ") {
-        true => &message.replacen(" is rolling back to ", " is rolling back to generation ", 1),
-        false => message,
-    };
-    let mut parts = message.split("generation ");
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
-        let generation = part[..part.len() - rest.len()].parse().ok();
-        // A stored event compares error rates as `; with generation 5 0.9 % of 1000`, where two numbers would touch.
-        let is_comparison = text.ends_with("; with ") && rest.contains(" % of ");
-        text += &match generation.and_then(&version).filter(|version| *version > 0) {
-            Some(version) if is_comparison => format!("version {version}:{rest}"),
-            Some(version) => format!("version {version}{rest}"),
-            None => format!("generation {part}"),
-        };
-    }
-    text
-}
-
 /// The response metadata key in which a write says whether it has changed anything: `true` or `false`.
 pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of every user's call: the name of the responding node's cluster.

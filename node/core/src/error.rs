@@ -233,7 +233,7 @@ impl From<ApiError> for Status {
 /// Converts the Raft state machine's rejection of a command to a gRPC status with an error code and a hint.
 pub fn rejected(rejection: &Rejection) -> Status {
     let (code, name, help) = match rejection {
-        _ if rejection.is_domain_conflict() => (
+        Rejection::DomainConflict { .. } => (
             Code::FailedPrecondition,
             "E0631",
             "`flotilla domain remove` removes domains, and `flotilla domain add --move` gives them to another app",
@@ -312,7 +312,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::InvalidBalancer { .. } => {
             (Code::InvalidArgument, "E0322", "see `flotilla balancer add --help`")
         }
-        Rejection::Untrusted { .. } if rejection.is_no_such_secret() => {
+        Rejection::NoSuchSecret { .. } => {
             (Code::FailedPrecondition, "E0612", "`flotilla secret list` lists the secrets")
         }
         Rejection::Untrusted { .. } => (

@@ -1,6 +1,6 @@
-//! Refuses nodes that are older than the previous release. Performs no I/O.
+//! Refuses nodes that are older than the previous release, and translates the reports of that one. Performs no I/O.
 
-use flotilla_api::v1;
+use flotilla_api::v1::{self, generation_report::Obstacle, target_report::Failure};
 
 use crate::error::ApiError;
 
@@ -30,6 +30,21 @@ pub fn check_report_reply(reply: &v1::ReportReply) -> Result<(), ApiError> {
 fn too_old(what: &str) -> ApiError {
     let ((major, minor), own) = (OLDEST_SUPPORTED, env!("CARGO_PKG_VERSION"));
     ApiError::TooOld(format!("{what}, but {own} works only with {major}.{minor} or later"))
+}
+
+/// Derives the kind of an obstacle from the report of a 0.5 node, which has only a text.
+pub(crate) fn obstacle_kind(detail: &str) -> Obstacle {
+    if detail.is_empty() { Obstacle::None } else { Obstacle::Blocked }
+}
+
+/// Derives the kind of a target's failure from the report of a 0.5 node, which has only a text.
+pub(crate) fn failure_kind(detail: &str) -> Failure {
+    match detail {
+        "" => Failure::None,
+        "connection refused" => Failure::Refused,
+        "it is a replica" | "it is a primary" => Failure::WrongRole,
+        _ => Failure::Other,
+    }
 }
 
 #[cfg(test)]

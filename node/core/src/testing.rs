@@ -9,7 +9,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
-use crate::cluster::observed::{GenerationReport, Readiness};
+use crate::cluster::observed::{GenerationReport, Obstacle, Readiness, TargetFailure};
 
 #[derive(Default)]
 pub struct TestLog {
@@ -86,7 +86,7 @@ pub fn report(fleet: &Fleet, key: &(AppName, GenerationId), readiness: Readiness
     GenerationReport {
         readiness,
         percent: if readiness == Readiness::Serving { 100 } else { 0 },
-        detail: String::new(),
+        obstacle: None,
         warnings: Vec::new(),
         digest: fleet.generations.get(key).map_or([0; 32], |generation| generation.digest),
         in_use: 0,
@@ -101,4 +101,14 @@ pub fn report(fleet: &Fleet, key: &(AppName, GenerationId), readiness: Readiness
 
 fn share(fleet: &Fleet, node: NodeId, key: &(AppName, GenerationId)) -> u8 {
     fleet.traffic(node, &key.0).map_or(0, |traffic| traffic.share_of(key.1))
+}
+
+/// Returns an obstacle with this text, or none for an empty one.
+pub fn obstacle(text: &str) -> Option<Obstacle> {
+    (!text.is_empty()).then(|| Obstacle::Blocked(text.to_owned()))
+}
+
+/// Returns a failure of a target with this text, or none for an empty one.
+pub fn failure(text: &str) -> Option<TargetFailure> {
+    (!text.is_empty()).then(|| TargetFailure::Other(text.to_owned()))
 }

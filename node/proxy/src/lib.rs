@@ -112,7 +112,7 @@ pub use tls::{
 };
 pub use traffic_shift::ShiftError;
 pub use upstream::{
-    EndpointStatus, Resolution, TargetOverrides, TargetStatus, Weights,
+    EndpointError, EndpointStatus, Resolution, TargetOverrides, TargetStatus, Weights,
     balance::Strategies,
     discovery::{DiscoveredEndpoint, Endpoints, Source, Sources},
     grpc_health::grpc_health,

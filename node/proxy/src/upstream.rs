@@ -15,6 +15,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_spec::ReplicationRole;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -357,9 +358,8 @@ pub struct EndpointStatus {
     /// Whether the endpoint passes its health checks; `None` until the first check has finished, and while a newly
     /// discovered server may still be starting.
     pub available: Option<bool>,
-    /// Why the endpoint's last health check failed, or a message that its requests are failing; `None` if neither
-    /// applies.
-    pub last_error: Option<String>,
+    /// `None` if the endpoint passed its last health check, and its requests do not fail.
+    pub last_error: Option<EndpointError>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
     /// Whether service discovery lists the endpoint as shutting down. It gets new traffic
@@ -367,22 +367,36 @@ pub struct EndpointStatus {
     pub is_terminating: bool,
 }
 
-/// The error text in the status of an upstream endpoint that fails every request but still receives traffic.
-const REQUESTS_FAIL: &str = "its recent requests and connections have all failed";
-const REQUESTS_AND_CHECK_FAIL: &str = "its requests and its last health check have failed";
-/// The error message shown for an endpoint that passes its health checks but has an open circuit breaker.
-const CIRCUIT_OPEN: &str = "its circuit breaker is open";
+/// Why an endpoint's last health check has failed, or that its requests fail.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EndpointError {
+    #[error("connection refused")]
+    Refused,
+    /// The server works, but does not have the role that the check expects.
+    #[error("it is a {}", if *.expected == ReplicationRole::Primary { "replica" } else { "primary" })]
+    WrongRole { expected: ReplicationRole },
+    /// Any other failure of the health check.
+    #[error("{0}")]
+    Check(String),
+    #[error("its recent requests and connections have all failed")]
+    RequestsFail,
+    #[error("its requests and its last health check have failed")]
+    RequestsAndCheckFail,
+    #[error("its circuit breaker is open")]
+    CircuitOpen,
+}
 
 impl EndpointStatus {
     /// Whether the endpoint is failing although it is neither ejected nor marked down by a health check: its circuit
     /// breaker is open, or all its requests fail but outlier detection is not allowed to eject it.
     pub fn is_failing(&self) -> bool {
-        matches!(self.last_error.as_deref(), Some(REQUESTS_FAIL | REQUESTS_AND_CHECK_FAIL | CIRCUIT_OPEN))
+        use EndpointError::{CircuitOpen, RequestsAndCheckFail, RequestsFail};
+        matches!(self.last_error, Some(RequestsFail | RequestsAndCheckFail | CircuitOpen))
     }
 
     /// Whether the endpoint's last health check has failed.
     pub fn has_failed_check(&self) -> bool {
-        !matches!(self.last_error.as_deref(), None | Some(REQUESTS_FAIL | CIRCUIT_OPEN))
+        !matches!(self.last_error, None | Some(EndpointError::RequestsFail | EndpointError::CircuitOpen))
     }
 }
 
@@ -602,9 +616,10 @@ impl Upstream {
         for TargetStatus { target, endpoints, .. } in &mut status {
             for endpoint in endpoints.iter_mut().filter(|one| one.available == Some(true) && !one.ejected) {
                 if [None, Some(&**target)].iter().any(|name| failing.contains(&(&endpoint.address, *name))) {
-                    let error =
-                        if endpoint.has_failed_check() { REQUESTS_AND_CHECK_FAIL } else { REQUESTS_FAIL };
-                    endpoint.last_error = Some(error.to_owned());
+                    endpoint.last_error = Some(match endpoint.has_failed_check() {
+                        true => EndpointError::RequestsAndCheckFail,
+                        false => EndpointError::RequestsFail,
+                    });
                 }
             }
         }

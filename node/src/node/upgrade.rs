@@ -256,8 +256,7 @@ impl Node {
         binary: Option<&Path>,
     ) -> Result<impl FnOnce() -> Result<NewProcess, String> + Send + 'static, String> {
         let program = binary.unwrap_or(&self.upgrades.program).to_owned();
-        let disk_fails =
-            self.replica.borrow().as_ref().is_some_and(|replica| !replica.disk().problem.is_empty());
+        let disk_fails = self.replica.borrow().as_ref().is_some_and(|replica| replica.disk().is_degraded);
         let (channel, theirs) = IpcChannel::pair().map_err(|err| err.to_string())?;
         let (out, input) = UnixStream::pair().map_err(|err| err.to_string())?;
         let (filter_data, flushes) = sync_channel(1);

@@ -205,6 +205,13 @@ impl From<&ApplyResult> for wire::Answer {
             }
             Err(Rejection::Untrusted { why }) => Kind::Untrusted(Fields { text: why.clone(), ..defaults }),
             Err(Rejection::Team { why }) => Kind::Team(Fields { text: why.clone(), ..defaults }),
+            // These share the tag of a more general rejection, and `first` tells them apart.
+            Err(Rejection::DomainConflict { why }) => {
+                Kind::Team(Fields { text: why.clone(), first: 1, ..defaults })
+            }
+            Err(Rejection::NoSuchSecret { why }) => {
+                Kind::Untrusted(Fields { text: why.clone(), first: 1, ..defaults })
+            }
             Err(Rejection::QuotaExceeded { why }) => {
                 Kind::QuotaExceeded(Fields { text: why.clone(), ..defaults })
             }
@@ -290,8 +297,10 @@ impl wire::Answer {
             Kind::NoSuchBalancer(fields) => Rejection::NoSuchBalancer { name: fields.text },
             Kind::BalancerExists(fields) => Rejection::BalancerExists { name: fields.text },
             Kind::InvalidBalancer(fields) => Rejection::InvalidBalancer { why: fields.text },
+            Kind::Team(fields) if fields.first == 1 => Rejection::DomainConflict { why: fields.text },
             Kind::Team(fields) => Rejection::Team { why: fields.text },
             Kind::QuotaExceeded(fields) => Rejection::QuotaExceeded { why: fields.text },
+            Kind::Untrusted(fields) if fields.first == 1 => Rejection::NoSuchSecret { why: fields.text },
             Kind::Untrusted(fields) => Rejection::Untrusted { why: fields.text },
             Kind::NoModule(fields) => Rejection::NoModule {
                 app: read_app_name(&fields.app)?,

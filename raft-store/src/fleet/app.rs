@@ -112,6 +112,13 @@ struct Proposal {
 }
 
 impl Fleet {
+    /// Names a generation for users, who know versions: `version 3`.
+    pub fn version_name(&self, app: &AppName, generation: GenerationId) -> String {
+        let mut history = self.apps.get(app).into_iter().flat_map(|app| &app.history);
+        let entry = history.find(|entry| entry.generation == generation);
+        entry.map_or_else(|| "an earlier version".to_owned(), |entry| format!("version {}", entry.version))
+    }
+
     pub fn generation(&self, app: &AppName, generation: GenerationId) -> Result<&Arc<Generation>, Rejection> {
         let found = self.generations.get(&(app.clone(), generation));
         found.ok_or_else(|| stale("the app has no such generation"))
@@ -404,7 +411,11 @@ impl Fleet {
             at,
             Some(name),
             None,
-            format!("{summary}; preparing generation {generation} on {}", node_names.join(", ")),
+            format!(
+                "{summary}; preparing {} on {}",
+                self.version_name(name, generation),
+                node_names.join(", ")
+            ),
         );
         self.collect_garbage(at, name);
         AppChanged { app: name.clone(), outcome, version, generation }

@@ -171,7 +171,11 @@ impl Fleet {
         let is_node_draining = self.member(node).is_ok_and(|member| member.is_releasing_apps());
         let is_serving = self.apps.get(app).is_some_and(|record| record.serving == Some(generation));
         if is_serving && desired == Desired::Drain && !is_node_draining {
-            let message = format!("node {} is releasing generation {generation}", self.node_name(node));
+            let message = format!(
+                "node {} is releasing {version}",
+                self.node_name(node),
+                version = self.version_name(app, generation)
+            );
             self.record_event(at, Some(app), Some(node), message);
         }
         Ok(())
@@ -264,7 +268,7 @@ impl Fleet {
             at,
             Some(app),
             Some(node),
-            format!("node {name} was assigned generation {generation}"),
+            format!("node {name} was assigned {version}", version = self.version_name(app, generation)),
         );
         self.insert_assignment(at, node, app, generation, desired, ports);
         Ok(())
@@ -312,7 +316,8 @@ impl Fleet {
         let name = self.node_name(node);
         for (old, new) in old_ports.iter().zip(&ports).filter(|(old, new)| old != new) {
             let message = format!(
-                "node {name}: another process uses port {old}, so generation {generation} moves to port {new}"
+                "node {name}: another process uses port {old}, so {version} moves to port {new}",
+                version = self.version_name(app, generation)
             );
             self.record_event(at, Some(app), Some(node), message);
         }

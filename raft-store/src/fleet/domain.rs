@@ -436,18 +436,8 @@ impl Fleet {
     }
 }
 
-/// [`Rejection`] is released and cannot grow, so this text marks the new kind.
-const CONFLICT: &str = "domain conflict: ";
-
 fn conflict(why: &str) -> Rejection {
-    Rejection::Team { why: [CONFLICT, why].concat() }
-}
-
-impl Rejection {
-    #[doc(hidden)]
-    pub fn is_domain_conflict(&self) -> bool {
-        matches!(self, Self::Team { why } if why.starts_with(CONFLICT))
-    }
+    Rejection::DomainConflict { why: format!("domain conflict: {why}") }
 }
 
 /// The text of events and of the audit log.

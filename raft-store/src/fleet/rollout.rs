@@ -228,7 +228,12 @@ impl Fleet {
         if rollout.from.is_some()
             && let Some(progress) = self.describe_steps(steps, why)
         {
-            self.record_event(at, Some(app), None, format!("generation {generation} {progress}"));
+            self.record_event(
+                at,
+                Some(app),
+                None,
+                format!("{version} {progress}", version = self.version_name(app, generation)),
+            );
         }
         self.rollouts.insert((app.clone(), generation), Arc::new(rollout));
         for (node, step) in steps {
@@ -236,7 +241,11 @@ impl Fleet {
                 self.raise_traffic_share(at, *node, app, generation, percent);
             }
             if let Step::Failed { reason } = step {
-                let message = format!("node {}: generation {generation}: {reason}", self.node_name(*node));
+                let message = format!(
+                    "node {}: {version}: {reason}",
+                    self.node_name(*node),
+                    version = self.version_name(app, generation)
+                );
                 self.record_event(at, Some(app), Some(*node), message);
             }
         }
@@ -293,7 +302,12 @@ impl Fleet {
         }
         self.set_generation_state(app, generation, GenerationState::Serving);
         self.finish_rollout(app, generation, RolloutState::Completed);
-        self.record_event(at, Some(app), None, format!("generation {generation} is serving"));
+        self.record_event(
+            at,
+            Some(app),
+            None,
+            format!("{version} is serving", version = self.version_name(app, generation)),
+        );
         self.collect_garbage(at, app);
         Ok(())
     }
@@ -335,7 +349,11 @@ impl Fleet {
                 let lost =
                     lost.iter().map(|(host, owner)| format!("; host `{host}` now belongs to app {owner}"));
                 let lost: String = lost.collect();
-                let message = format!("generation {generation} is rolling back to {from}: {reason}{lost}");
+                let message = format!(
+                    "{version} is rolling back to {from}: {reason}{lost}",
+                    version = self.version_name(app, generation),
+                    from = self.version_name(app, from)
+                );
                 self.record_event(at, Some(app), None, message);
             }
             // Withdraw only this generation: anything that a superseded rollout left serving is better than serving
@@ -343,7 +361,12 @@ impl Fleet {
             None => {
                 self.withdraw(at, app, generation);
                 self.finish_rollout(app, generation, RolloutState::Failed);
-                self.record_event(at, Some(app), None, format!("generation {generation} failed: {reason}"));
+                self.record_event(
+                    at,
+                    Some(app),
+                    None,
+                    format!("{version} failed: {reason}", version = self.version_name(app, generation)),
+                );
             }
         }
         self.collect_garbage(at, app);
@@ -360,7 +383,12 @@ impl Fleet {
         let from = rollout.from.unwrap_or_default();
         if missing.is_empty() {
             self.finish_rollout(app, generation, RolloutState::RolledBack);
-            self.record_event(at, Some(app), None, format!("rolled back to generation {from}"));
+            self.record_event(
+                at,
+                Some(app),
+                None,
+                format!("rolled back to {from}", from = self.version_name(app, from)),
+            );
             return Ok(());
         }
         let reason = format!("{}; during the rollback: {missing}", rollout.reason);
@@ -370,7 +398,10 @@ impl Fleet {
             at,
             Some(app),
             None,
-            format!("rolled back to generation {from}, but not on all nodes: {missing}"),
+            format!(
+                "rolled back to {from}, but not on all nodes: {missing}",
+                from = self.version_name(app, from)
+            ),
         );
         Ok(())
     }
@@ -397,7 +428,7 @@ impl Fleet {
             at,
             Some(app),
             None,
-            format!("rollout of generation {generation} paused: {reason}"),
+            format!("rollout of {version} paused: {reason}", version = self.version_name(app, generation)),
         );
     }
 
@@ -465,7 +496,7 @@ impl Fleet {
                 at,
                 Some(app),
                 None,
-                format!("generation {generation} promoted{suffix} by a user"),
+                format!("{version} promoted{suffix} by a user", version = self.version_name(app, generation)),
             );
         }
     }
@@ -485,7 +516,12 @@ impl Fleet {
             rollout.reason.clear();
             rollout.steps.values_mut().for_each(|step| step.restart(at.time));
         }
-        self.record_event(at, Some(app), None, format!("rollout of generation {generation} resumed"));
+        self.record_event(
+            at,
+            Some(app),
+            None,
+            format!("rollout of {version} resumed", version = self.version_name(app, generation)),
+        );
     }
 
     /// Ends an app's unfinished rollout because the app is being updated again or deleted. On nodes where the rollout's
@@ -499,7 +535,10 @@ impl Fleet {
                 at,
                 Some(app),
                 None,
-                format!("the rollout of generation {generation} is superseded"),
+                format!(
+                    "the rollout of {version} is superseded",
+                    version = self.version_name(app, generation)
+                ),
             );
         }
         let serving = self.apps.get(app).and_then(|record| record.serving);

@@ -29,9 +29,6 @@ pub const USERS_MAX: usize = 1_024;
 /// Maximum number of client certificate keys per user; each of a user's machines has its own key. At the limit, a new
 /// key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
-/// Prefix of the error message for an attempt to remove a secret that does not exist. The text must not change, because
-/// the errors of rejected commands are stored in the replicated state.
-const NO_SUCH_SECRET: &str = "there is no secret";
 
 /// The replicated CAs, keys, users, invitations and secrets of a cluster with mTLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -549,7 +546,7 @@ impl Fleet {
             }
             TrustChange::RemoveSecret { name } => {
                 if trust.secrets.remove(name).is_none() {
-                    return Err(security_rejection(&format!("{NO_SUCH_SECRET} {name}")));
+                    return Err(Rejection::NoSuchSecret { why: format!("there is no secret {name}") });
                 }
                 self.teams.remove_owner(&Object::Secret(name.clone()));
                 self.record_event(at, None, None, format!("secret {name} removed"));
@@ -615,15 +612,6 @@ pub fn host_of(address: &str) -> String {
 
 fn security_rejection(reason: &str) -> Rejection {
     Rejection::Untrusted { why: reason.to_owned() }
-}
-
-impl Rejection {
-    /// Whether the Raft command was rejected because it names a secret that does not exist. This case has no enum
-    /// variant of its own: it must stay a [`Rejection::Untrusted`], because that is how released Flotilla versions
-    /// store it in the replicated state.
-    pub fn is_no_such_secret(&self) -> bool {
-        matches!(self, Self::Untrusted { why } if why.starts_with(NO_SUCH_SECRET))
-    }
 }
 
 impl fmt::Display for Role {

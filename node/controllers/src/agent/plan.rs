@@ -11,15 +11,18 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{Dependency, EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
+use flotilla_proxy::{
+    Dependency, EndpointError, EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus,
+};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
-use flotilla_spec::{AppName, AppSpec, Probe, ReplicationRole};
+use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
 use super::{GenerationKey, app_range};
 use crate::{
     cluster::observed::{
-        GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
+        GenerationReport, Obstacle, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetFailure,
+        TargetReport,
     },
     withdrawal::{Targets, fails_open, required_dependencies},
 };
@@ -220,10 +223,10 @@ pub fn report(
         (Some(compiled), _) => compiled.spec,
         (None, _) => [0; 32],
     };
-    let empty = |readiness, detail: &str| GenerationReport {
+    let empty = |readiness, obstacle| GenerationReport {
         readiness,
         percent: status.map_or(0, |status| status.percent),
-        detail: detail.to_owned(),
+        obstacle,
         warnings: Vec::new(),
         digest,
         in_use: 0,
@@ -235,12 +238,14 @@ pub fn report(
         repairs,
     };
     if let Some(reason) = rejected {
-        return empty(Readiness::Rejected, reason);
+        return empty(Readiness::Rejected, blocked(reason));
     }
     let Some(status) = status else {
         return match desired {
-            Some(Desired::Prepare | Desired::Serve) => empty(Readiness::Preparing, "not started yet"),
-            Some(Desired::Drain | Desired::Remove) | None => empty(Readiness::Removed, ""),
+            Some(Desired::Prepare | Desired::Serve) => {
+                empty(Readiness::Preparing, blocked("not started yet"))
+            }
+            Some(Desired::Drain | Desired::Remove) | None => empty(Readiness::Removed, None),
         };
     };
     // Targets that an operator has drained do not count as unhealthy.
@@ -262,29 +267,22 @@ pub fn report(
     let needs_target = is_successor
         && generation.spec.rollout.min_healthy_targets > 0
         && !usable.is_some_and(|usable| usable.lacks_all_files());
-    let missing = match usable.zip(replaced) {
-        Some((usable, replaced)) if missing.is_empty() => describe_unhealthy_pools(usable, &wanted, replaced),
-        None if missing.is_empty() && needs_target && !can_respond => {
-            let cause = if usable.is_some_and(|it| !it.can_authorize()) {
-                "an auth service is unavailable"
-            } else {
-                DRAINED
-            };
-            cause.to_owned()
-        }
-        Some(_) | None => missing,
-    };
-    let missing =
-        if missing.is_empty() { describe_unchecked(&status.targets, status.phase) } else { missing };
-    let missing =
-        if missing.is_empty() { describe_missing_roots(&status.targets, replaced) } else { missing };
-    let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
-    let (readiness, detail) = match status.phase {
-        Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
-        Phase::Prepared => (Readiness::Preparing, unready),
-        Phase::Serving => (Readiness::Serving, unready),
-        Phase::Draining => (Readiness::Draining, String::new()),
-        Phase::Removing => (Readiness::Draining, describe_closing_ports(status)),
+    let obstacle = missing
+        .or_else(|| match usable.zip(replaced) {
+            Some((usable, replaced)) => unhealthy_pools(usable, &wanted, replaced),
+            None if can_respond || !needs_target => None,
+            None if usable.is_some_and(|it| !it.can_authorize()) => blocked("an auth service is unavailable"),
+            None => blocked(DRAINED),
+        })
+        .or_else(|| unchecked_target(&status.targets, status.phase))
+        .or_else(|| missing_roots(&status.targets, replaced))
+        .or_else(|| blocking_probes(&probes, status.phase));
+    let (readiness, obstacle) = match status.phase {
+        Phase::Prepared if obstacle.is_none() => (Readiness::Ready, None),
+        Phase::Prepared => (Readiness::Preparing, obstacle),
+        Phase::Serving => (Readiness::Serving, obstacle),
+        Phase::Draining => (Readiness::Draining, None),
+        Phase::Removing => (Readiness::Draining, closing_ports(status)),
     };
     GenerationReport {
         warnings,
@@ -293,7 +291,26 @@ pub fn report(
         can_respond,
         is_rising: has_falling_pool(&status.targets),
         probes,
-        ..empty(readiness, &detail)
+        ..empty(readiness, obstacle)
+    }
+}
+
+pub(super) fn blocked(reason: impl Into<String>) -> Option<Obstacle> {
+    Some(Obstacle::Blocked(reason.into()))
+}
+
+/// Joins obstacles into one, which is only `Unchecked` if all of them are.
+fn join(obstacles: impl Iterator<Item = Obstacle>) -> Option<Obstacle> {
+    obstacles.reduce(|one, other| match (&one, &other) {
+        (Obstacle::Unchecked(_), Obstacle::Unchecked(_)) => Obstacle::Unchecked(format!("{one}; {other}")),
+        (Obstacle::Blocked(_), _) | (_, Obstacle::Blocked(_)) => Obstacle::Blocked(format!("{one}; {other}")),
+    })
+}
+
+fn with_prefix(prefix: &str, obstacle: Obstacle) -> Obstacle {
+    match obstacle {
+        Obstacle::Unchecked(text) => Obstacle::Unchecked(format!("{prefix}: {text}")),
+        Obstacle::Blocked(text) => Obstacle::Blocked(format!("{prefix}: {text}")),
     }
 }
 
@@ -317,24 +334,22 @@ pub(super) fn deferred_port(status: &GenerationStatus, deferred: &BTreeSet<u16>)
 
 /// Names a target whose first health check a generation must await, even if others are healthy. Its clients would get a
 /// 503, go to a backup or lose their sticky sessions.
-fn describe_unchecked(targets: &[TargetStatus], phase: Phase) -> String {
+fn unchecked_target(targets: &[TargetStatus], phase: Phase) -> Option<Obstacle> {
     let unchecked = targets.iter().find(|target| phase == Phase::Prepared && target.has_unchecked_endpoint());
-    unchecked
-        .map(|target| format!("pool `{}`: checking {}", target.dependency, target.target))
-        .unwrap_or_default()
+    unchecked.map(|target| {
+        Obstacle::Unchecked(format!("pool `{}`: checking {}", target.dependency, target.target))
+    })
 }
 
-/// Returns a message that describes the readiness and liveness probes of a config generation that are failing. Until
-/// the generation serves traffic, the message also covers readiness probes that have not passed yet.
-fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
+/// Names the probes that are failing, and until the generation serves traffic, readiness probes that have not passed yet.
+fn blocking_probes(probes: &[ProbeReport], phase: Phase) -> Option<Obstacle> {
     let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
         (_, ProbeState::Failing) => true,
         (ProbeKind::Readiness, ProbeState::Pending) => phase == Phase::Prepared,
         (ProbeKind::Liveness, ProbeState::Pending) => false,
     };
-    let descriptions: Vec<String> = probes.iter().filter(is_blocking).map(ToString::to_string).collect();
-    descriptions.join("; ")
+    join(probes.iter().filter(is_blocking).map(|probe| Obstacle::Blocked(probe.to_string())))
 }
 
 /// Returns the readiness and liveness probes to run, keyed by config generation and by position in the app spec: those
@@ -369,7 +384,7 @@ pub fn probes<'a>(
 }
 
 /// Describes the roots and bundles of `files` that are not available. One that the replaced generation lacks too blocks no change.
-fn describe_missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGeneration<'_>>) -> String {
+fn missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGeneration<'_>>) -> Option<Obstacle> {
     let was_missing = |root: &TargetStatus| {
         let mut before = replaced.iter().flat_map(|replaced| replaced.targets);
         before.any(|old| old.dependency == Dependency::Files && old.target == root.target)
@@ -382,19 +397,19 @@ fn describe_missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGen
     };
     let roots =
         targets.iter().filter(|target| target.dependency == Dependency::Files && !was_missing(target));
-    Vec::from_iter(roots.map(describe)).join("; ")
+    join(roots.map(describe).map(Obstacle::Blocked))
 }
 
-/// Checks whether at least `needed` upstream targets are healthy. Returns a message that explains the shortfall, which
-/// is empty if there are enough, and a warning for each failing target.
-fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
+/// Checks whether at least `needed` upstream targets are healthy. Returns the shortfall, if any, and a warning for
+/// each failing target.
+fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (Option<Obstacle>, Vec<String>) {
     let mut healthy = 0;
     let mut undecided = Vec::new();
     let mut warnings = Vec::new();
     for target in targets {
         let available = target.endpoints.iter().any(|endpoint| endpoint.available == Some(true));
         let unchecked = target.endpoints.iter().any(|endpoint| endpoint.available.is_none());
-        let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
+        let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_ref());
         match &target.resolution {
             flotilla_proxy::Resolution::Pending => undecided.push(format!("resolving {}", target.target)),
             flotilla_proxy::Resolution::Failed(reason) => {
@@ -412,7 +427,7 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
                 undecided.push(format!("checking {}", target.target));
             }
             flotilla_proxy::Resolution::Resolved => {
-                let reason = error.unwrap_or("it has no address");
+                let reason = error.map_or("it has no address".to_owned(), ToString::to_string);
                 warnings.push(format!("target {} fails its check: {reason}", target.target));
             }
         }
@@ -421,21 +436,22 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
     let needed = needed.min(u32::try_from(targets.len()).unwrap_or(u32::MAX));
     let resolving = targets.iter().any(|target| target.resolution == flotilla_proxy::Resolution::Pending);
     if healthy >= needed && !resolving {
-        return (String::new(), warnings);
+        return (None, warnings);
     }
     let mut reasons = undecided;
     reasons.extend(warnings.iter().cloned());
-    (format!("{healthy} of {needed} targets are healthy: {}", reasons.join("; ")), warnings)
+    let text = format!("{healthy} of {needed} targets are healthy: {}", reasons.join("; "));
+    (Some(if warnings.is_empty() { Obstacle::Unchecked(text) } else { Obstacle::Blocked(text) }), warnings)
 }
 
-/// Describes the upstream pools of a new config generation that would receive traffic without having a usable target;
-/// empty if there are none. A pool with the same problem in the previous generation is skipped, so that an outage of
+/// Describes the upstream pools of a new config generation that would receive traffic without having a usable target.
+/// A pool with the same problem in the previous generation is skipped, so that an outage of
 /// one pool does not block every change to the app.
-fn describe_unhealthy_pools(
+fn unhealthy_pools(
     new: Targets<'_>,
     targets: &[&TargetStatus],
     replaced: ReplacedGeneration<'_>,
-) -> String {
+) -> Option<Obstacle> {
     let needed = new.spec.rollout.min_healthy_targets.min(1);
     // A drained pool takes nothing away if only new ports lead to it.
     let has_clients = |pool: &str| {
@@ -449,8 +465,8 @@ fn describe_unhealthy_pools(
         let (missing, _) = evaluate_targets(&in_pool, needed);
         let is_drained =
             of.spec.pools().any(|pool| dependency.pool() == Some(pool.name) && !of.has_endpoint(&pool));
-        match missing.is_empty() && needed > 0 && is_drained && dependency.pool().is_some_and(has_clients) {
-            true => DRAINED.to_owned(),
+        match missing.is_none() && needed > 0 && is_drained && dependency.pool().is_some_and(has_clients) {
+            true => blocked(DRAINED),
             false => missing,
         }
     };
@@ -467,11 +483,11 @@ fn describe_unhealthy_pools(
             (evaluate(new, &new_primaries, pool), evaluate(old, &old_primaries, pool)),
         ];
         let worse =
-            levels.into_iter().find(|(now, before)| !now.is_empty() && (!was_used || before.is_empty()));
-        worse.map(|(missing, _)| format!("pool `{pool}`: {missing}"))
+            levels.into_iter().find_map(|(now, before)| now.filter(|_| !was_used || before.is_none()));
+        worse.map(|missing| with_prefix(&format!("pool `{pool}`"), missing))
     };
     let pools = &required_dependencies(new.spec, new.reports) | &filter_pools(new.spec);
-    pools.iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    join(pools.iter().filter_map(describe))
 }
 
 fn primaries<'a>(spec: &AppSpec, targets: &[&'a TargetStatus]) -> Vec<&'a TargetStatus> {
@@ -496,12 +512,12 @@ fn filter_pools(spec: &AppSpec) -> BTreeSet<Dependency> {
     spec.pool.keys().filter(is_called).cloned().map(Dependency::Pool).collect()
 }
 
-fn describe_closing_ports(status: &GenerationStatus) -> String {
+fn closing_ports(status: &GenerationStatus) -> Option<Obstacle> {
     let ports = status.ports.iter().filter_map(|port| match port.state {
         PortState::Closing { left } => Some(format!("port {} closes in {} s", port.port, left.as_secs())),
         PortState::Bound | PortState::Listening => None,
     });
-    ports.collect::<Vec<_>>().join("; ")
+    join(ports.map(Obstacle::Blocked))
 }
 
 pub(crate) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<TargetReport> {
@@ -524,15 +540,25 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
     let (resolution, reason) = match &target.resolution {
         flotilla_proxy::Resolution::Pending => (Resolution::Pending, None),
         flotilla_proxy::Resolution::Resolved => (Resolution::Resolved, None),
-        flotilla_proxy::Resolution::Failed(reason) => (Resolution::Failed, Some(reason.as_str())),
+        flotilla_proxy::Resolution::Failed(reason) => {
+            (Resolution::Failed, Some(TargetFailure::Other(reason.clone())))
+        }
     };
-    let errors = target.endpoints.iter().filter_map(|one| one.available.and(one.last_error.as_deref()));
+    let errors = target.endpoints.iter().filter_map(|one| one.available.and(one.last_error.as_ref()));
     // A standby is no fault, so it must not hide one.
-    let error = errors.min_by_key(|error| ReplicationRole::is_mismatch(error));
+    let error = errors.min_by_key(|error| matches!(error, EndpointError::WrongRole { .. }));
+    let error = error.map(|error| match error {
+        EndpointError::Refused => TargetFailure::Refused,
+        EndpointError::WrongRole { .. } => TargetFailure::WrongRole(error.to_string()),
+        EndpointError::Check(_)
+        | EndpointError::RequestsFail
+        | EndpointError::RequestsAndCheckFail
+        | EndpointError::CircuitOpen => TargetFailure::Other(error.to_string()),
+    });
     let is_last_resort =
         |endpoint: &EndpointStatus| endpoint.is_terminating && endpoint.available == Some(true);
     let terminating = (!target.endpoints.is_empty() && target.endpoints.iter().all(is_last_resort))
-        .then_some("all its endpoints are terminating");
+        .then(|| TargetFailure::Other("all its endpoints are terminating".to_owned()));
     TargetReport {
         target: target.target.to_string(),
         dependency: target.dependency.clone(),
@@ -544,7 +570,7 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
         terminating: count(target.endpoints.iter().filter(|endpoint| endpoint.is_terminating).count()),
         addresses,
         failing_since_ms: 0,
-        detail: reason.or(error).or(terminating).unwrap_or_default().to_owned(),
+        failure: reason.or(error).or(terminating),
     }
 }
 
@@ -554,8 +580,11 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
 pub(crate) fn set_failure_times(targets: &mut [TargetReport], previous: &[&TargetReport], now_ms: u64) {
     let is_failing = |target: &&mut TargetReport| {
         let has_no_address = target.endpoints == 0 && target.resolution != Resolution::Pending;
-        let fails_checks = target.available < target.endpoints && !target.detail.is_empty();
-        has_no_address || fails_checks || target.ejected + target.failing > 0 || target.is_terminating()
+
+        has_no_address
+            || target.has_failed_endpoint()
+            || target.ejected + target.failing > 0
+            || target.is_terminating()
     };
     for target in targets.iter_mut().filter(is_failing) {
         let same =
@@ -586,7 +615,7 @@ mod tests {
         let endpoint = |state: char| EndpointStatus {
             address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
             available: Some(state != '-'),
-            last_error: (state != '+').then(|| "connection refused".to_owned()),
+            last_error: (state != '+').then_some(EndpointError::Refused),
             ejected: false,
             is_terminating: false,
         };
@@ -639,8 +668,8 @@ mod tests {
                 reports: &target_reports(&spec, &down),
             };
             for (targets, waits) in [(&down[..0], is_required), (&down[..], false)] {
-                let reason =
-                    describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
+                let reason = unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
+                let reason = reason.map(|obstacle| obstacle.to_string()).unwrap_or_default();
                 assert_eq!(reason.contains(&format!("pool `{name}`: 0 of 1")), waits, "{reason}");
             }
         }
@@ -672,7 +701,8 @@ mod tests {
             let app = &log.fleet.apps[&key("web", 0).0];
             let usable = Targets { app, spec: &spec, reports: &target_reports(&spec, &new) };
             let replaced = ReplacedGeneration { spec: &spec, targets: &old };
-            let reason = describe_unhealthy_pools(usable, &new.each_ref(), replaced);
+            let reason = unhealthy_pools(usable, &new.each_ref(), replaced);
+            let reason = reason.map(|obstacle| obstacle.to_string()).unwrap_or_default();
             assert_eq!(reason.contains("pool `p`: 0 of 1"), was_up && !is_up, "{reason}");
         }
     }
@@ -690,7 +720,7 @@ mod tests {
             terminating: 0,
             addresses: Vec::new(),
             failing_since_ms,
-            detail: detail.to_owned(),
+            failure: crate::testing::failure(detail),
         };
         let (up, unchecked, down, ejected) = ((1, 0, ""), (0, 0, ""), (0, 0, "refused"), (1, 1, ""));
         for (previous, state, expected) in
@@ -896,10 +926,10 @@ mod tests {
 
     #[test]
     fn a_standby_does_not_hide_a_dead_server_of_the_same_name() {
-        let endpoint = |reason: &str| EndpointStatus {
+        let endpoint = |error| EndpointStatus {
             address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
             available: Some(false),
-            last_error: Some(reason.to_owned()),
+            last_error: Some(error),
             ejected: false,
             is_terminating: false,
         };
@@ -907,9 +937,12 @@ mod tests {
             dependency: Dependency::Pool("default".into()),
             target: "redis:6379".into(),
             resolution: flotilla_proxy::Resolution::Resolved,
-            endpoints: vec![endpoint(ReplicationRole::Primary.mismatch()), endpoint("refused")],
+            endpoints: vec![
+                endpoint(EndpointError::WrongRole { expected: flotilla_spec::ReplicationRole::Primary }),
+                endpoint(EndpointError::Refused),
+            ],
         };
-        assert_eq!(target_report(&target, Vec::new()).detail, "refused");
+        assert_eq!(target_report(&target, Vec::new()).failure, Some(TargetFailure::Refused));
     }
 
     #[test]
@@ -927,7 +960,7 @@ mod tests {
                     address: SocketAddr::from(([127, 0, 0, 1], 1)).into(),
                     available,
                     is_terminating: false,
-                    last_error: (available == Some(false)).then(|| "connection refused".to_owned()),
+                    last_error: (available == Some(false)).then_some(EndpointError::Refused),
                     ejected: false,
                 })
                 .collect(),
@@ -939,10 +972,13 @@ mod tests {
         let stale = || target("f:1", R::Failed("timed out".to_owned()), &[Some(true)]);
         let lost = || target("e:1", R::Failed("no such name".to_owned()), &[]);
         let mut slow = [up(), target("g:1", R::Resolved, &[Some(true), Some(false), None])];
-        assert_eq!(describe_unchecked(&slow, Phase::Prepared), "pool `default`: checking g:1");
-        assert_eq!(describe_unchecked(&slow, Phase::Serving), "");
-        slow[1].endpoints[2].last_error = Some("connection refused".to_owned());
-        assert_eq!(describe_unchecked(&slow, Phase::Prepared), "", "a starting server is not awaited");
+        assert_eq!(
+            unchecked_target(&slow, Phase::Prepared),
+            Some(Obstacle::Unchecked("pool `default`: checking g:1".to_owned()))
+        );
+        assert_eq!(unchecked_target(&slow, Phase::Serving), None);
+        slow[1].endpoints[2].last_error = Some(EndpointError::Refused);
+        assert_eq!(unchecked_target(&slow, Phase::Prepared), None, "a starting server is not awaited");
         for (targets, needed, expected, warned) in [
             (vec![up(), up()], 1, "", 0),
             (vec![up(), new()], 1, "", 0),
@@ -966,6 +1002,8 @@ mod tests {
             (vec![down()], 0, "", 1),
         ] {
             let (missing, warnings) = evaluate_targets(&targets.iter().collect::<Vec<_>>(), needed);
+            assert_eq!(matches!(missing, Some(Obstacle::Blocked(_))), !expected.is_empty() && warned > 0);
+            let missing = missing.map(|obstacle| obstacle.to_string()).unwrap_or_default();
             assert_eq!(
                 (missing.as_str(), warnings.len()),
                 (expected, warned),

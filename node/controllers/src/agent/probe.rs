@@ -57,13 +57,13 @@ struct ProbeHistory {
     passes: u32,
     failures: u32,
     state: ProbeState,
-    detail: String,
+    error: Option<String>,
 }
 
 impl ProbeHistory {
     fn new(probe: &spec::Probe) -> Self {
         let (rise, fall) = (probe.rise, probe.fall);
-        Self { rise, fall, passes: 0, failures: 0, state: ProbeState::Pending, detail: String::new() }
+        Self { rise, fall, passes: 0, failures: 0, state: ProbeState::Pending, error: None }
     }
 
     fn record(&mut self, result: Result<(), String>) {
@@ -75,7 +75,7 @@ impl ProbeHistory {
                 }
                 // A recovering probe keeps its last error until it reaches the `rise` threshold.
                 if self.state == ProbeState::Passing {
-                    self.detail.clear();
+                    self.error = None;
                 }
             }
             Err(reason) => {
@@ -83,7 +83,7 @@ impl ProbeHistory {
                 if self.failures >= self.fall {
                     self.state = ProbeState::Failing;
                 }
-                self.detail = reason;
+                self.error = Some(reason);
             }
         }
     }
@@ -186,7 +186,7 @@ impl Probes {
 
 /// Whether a readiness probe is failing, or has failed and never passed.
 pub(super) fn is_unready(probe: &ProbeReport) -> bool {
-    probe.kind == ProbeKind::Readiness && probe.state != ProbeState::Passing && !probe.detail.is_empty()
+    probe.kind == ProbeKind::Readiness && probe.state != ProbeState::Passing && probe.error.is_some()
 }
 
 /// Returns what the readiness probes of a generation that no rollout has checked on this node still need.
@@ -288,7 +288,7 @@ fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
             spec::ProbeKind::Liveness => ProbeKind::Liveness,
         },
         state: history.state,
-        detail: history.detail.clone(),
+        error: history.error.clone(),
     }
 }
 
@@ -314,7 +314,7 @@ mod tests {
                 ProbeState::Failing => '-',
             });
             assert_eq!(
-                history.detail.is_empty(),
+                history.error.is_none(),
                 result == '+'
                     && history.state != ProbeState::Failing
                     && (history.state == ProbeState::Passing || states.len() == 1),

@@ -133,9 +133,7 @@ impl Agent {
         match unserved.filter(|_| !is_loading) {
             Some(generation) => {
                 let report = reports.iter().find(|(id, _)| *id == generation);
-                state
-                    .unserved
-                    .insert(app.clone(), report.map(|(_, one)| one.detail.clone()).unwrap_or_default());
+                state.unserved.insert(app.clone(), report.map(|(_, one)| one.detail()).unwrap_or_default());
             }
             None if was_unserved => drop(state.unserved.remove(app)),
             None => {}
@@ -185,7 +183,7 @@ impl Agent {
         let (desired, status) = (assigned.get(key).map(|one| one.desired), running.get(key).copied());
         let mut report = plan::report(fleet.generations.get(key)?, desired, status, inputs);
         if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
-            report.detail.clone_from(reason);
+            report.obstacle = plan::blocked(reason);
         }
         if let Some(status) = status.filter(|_| report.readiness == Readiness::Serving) {
             report.can_respond = report.can_respond || self.proxy.caches().has_fallback(&status.app);
@@ -193,17 +191,18 @@ impl Agent {
                 report.readiness = Readiness::Preparing;
             } else if let Some(port) = plan::deferred_port(status, &self.deferred_ports) {
                 report.readiness = Readiness::Preparing;
-                report.detail =
-                    format!("port {port} stays closed until the other apps that share it are loaded");
+                report.obstacle = plan::blocked(format!(
+                    "port {port} stays closed until the other apps that share it are loaded"
+                ));
             }
         }
         if (report.readiness, desired) == (Readiness::Ready, Some(flotilla_raft_store::Desired::Prepare))
             && let Some(port) = self.proxy.port_with_proxy_headers(key.0.as_str(), key.1.0)
         {
             report.readiness = Readiness::Preparing;
-            report.detail = format!(
+            report.obstacle = plan::blocked(format!(
                 "port {port} still gets PROXY headers: turn them off in the load balancer while `proxy_protocol` is `accept`"
-            );
+            ));
         }
         report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
         Some(report)

@@ -157,7 +157,7 @@ async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation(
     let (mut node, origin) = (Node::start(), Origin::start().await);
     origin.set_status(503);
     let key = node.app(&origin, PROBES);
-    let has_detail = |detail: &'static str| move |report: &GenerationReport| report.detail == detail;
+    let has_detail = |detail: &'static str| move |report: &GenerationReport| report.detail() == detail;
     node.wait_until("the probe blocks readiness", &key, has_detail("probe `smoke`: HTTP 503, expected 200"))
         .await;
     node.wait_until("preparing", &key, |report| report.readiness == Readiness::Preparing).await;

@@ -2,42 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use flotilla_api::state::ChangeClass;
 use flotilla_raft_store::{AppChanged, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::Listen;
-
-/// What a node must do to apply a new version of an app's spec, such as opening or closing ports. `flotilla app plan`
-/// prints a short code for each kind of action, with an explanation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeClass {
-    /// Applying the new app spec adds the app to a node that did not run it before.
-    New,
-    /// The change to the app's spec removes the app from the node.
-    Leave,
-    /// Applying the new app spec replaces the app's configuration on the node, and leaves its listening ports open.
-    InPlace,
-    /// Applying the new app spec changes options on the node's listening sockets, which stay open.
-    Socket,
-    /// The change to the app's spec makes the app listen on a different address on the node.
-    Address,
-    OpenPorts,
-    ClosePorts,
-    MovePorts,
-}
-
-impl ChangeClass {
-    pub fn code(self) -> &'static str {
-        match self {
-            Self::New => "new",
-            Self::Leave => "leave",
-            Self::InPlace => "C0",
-            Self::Socket => "C2",
-            Self::OpenPorts => "C3",
-            Self::ClosePorts => "C4",
-            Self::MovePorts => "C3+C4",
-            Self::Address => "C5",
-        }
-    }
-}
 
 /// How a change to an app's spec affects one node, and which of the node's ports it affects.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,12 +1,15 @@
 //! Computes the health of an app from the nodes that have a current status report. A node that is down is reported as a
 //! node problem, and does not make its apps degraded.
 
-use flotilla_api::v1;
+use flotilla_api::{
+    state::{AppHealthState, InstanceState},
+    v1,
+};
 use flotilla_raft_store::{App, Fleet, Rollout, RolloutState};
 
 use super::{
     ExpiredCertificates, NO_LEADER,
-    instance::{self, Cause, Instance, InstanceState},
+    instance::{self, Cause, Instance},
     node,
 };
 use crate::{
@@ -180,31 +183,33 @@ impl<'a> AppAssessment<'a> {
             self.reported().find(|one| matches!(one.state, InstanceState::Degraded | InstanceState::Down));
         let pending = self.preparing.iter().find(|one| one.state == InstanceState::Pending);
         let (state, reason) = match impaired {
-            _ if self.app.deleted => ("deleting", String::new()),
-            _ if !self.has_leader => ("unknown", NO_LEADER.to_owned()),
-            _ if self.suspension.pause.is_some() => ("paused", String::new()),
-            _ if self.suspension.maintenance.is_some() => ("maintenance", String::new()),
-            _ if self.is_down() => ("down", self.down_reason().to_owned()),
-            Some(instance) => ("degraded", format!("{}: {}", instance.node, instance.reason)),
+            _ if self.app.deleted => (AppHealthState::Deleting, String::new()),
+            _ if !self.has_leader => (AppHealthState::Unknown, NO_LEADER.to_owned()),
+            _ if self.suspension.pause.is_some() => (AppHealthState::Paused, String::new()),
+            _ if self.suspension.maintenance.is_some() => (AppHealthState::Maintenance, String::new()),
+            _ if self.is_down() => (AppHealthState::Down, self.down_reason().to_owned()),
+            Some(instance) => (AppHealthState::Degraded, format!("{}: {}", instance.node, instance.reason)),
             None if nodes_serving > 0 => match expired.of(self.name) {
-                Some(certificate) => ("degraded", format!("certificate {certificate} has expired")),
-                None => ("healthy", String::new()),
+                Some(certificate) => {
+                    (AppHealthState::Degraded, format!("certificate {certificate} has expired"))
+                }
+                None => (AppHealthState::Healthy, String::new()),
             },
             None if nodes_unknown > 0 && self.reported().next().or(pending).is_none() => {
-                ("unknown", "its nodes have not reported yet".to_owned())
+                (AppHealthState::Unknown, "its nodes have not reported yet".to_owned())
             }
-            None => ("pending", pending.map_or(NOT_SERVING, |one| &one.reason).to_owned()),
+            None => (AppHealthState::Pending, pending.map_or(NOT_SERVING, |one| &one.reason).to_owned()),
         };
         let node = |instance: &Instance<'_>| v1::AppNodeHealth {
             node: instance.node.to_owned(),
-            state: instance.state.name().to_owned(),
+            state: instance.state.into(),
             reason: instance.reason.clone(),
         };
         let mut nodes: Vec<_> = self.instances.iter().chain(&self.preparing).map(node).collect();
         nodes.sort_by(|one, other| one.node.cmp(&other.node));
         v1::AppHealth {
             name: self.name.to_owned(),
-            state: state.to_owned(),
+            state: state.into(),
             reason,
             nodes_serving,
             nodes_unknown,

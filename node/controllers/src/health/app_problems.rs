@@ -9,7 +9,6 @@ use std::{
 use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
     v1::HealthProblem,
-    with_versions,
 };
 use flotilla_raft_store::{Rollout, RolloutState};
 
@@ -118,10 +117,9 @@ fn of_rollout<'a>(
     app: &AppAssessment<'_>,
     rollout: &Rollout,
 ) -> Option<Occurrence<'a>> {
-    let version = |generation| app.app.history.iter().find(|entry| entry.generation.0 == generation);
     // If nodes failed for different reasons, the first one stands for the others.
     let reason = rollout.reason.split("; node").next().unwrap_or_default();
-    let reason = with_versions(reason, |generation| version(generation).map(|entry| entry.version));
+
     let start = input.waiting.partition_point(|waiting| waiting.app().as_str() < app.name);
     let mut waiting = input.waiting[start..].iter().take_while(|waiting| waiting.app().as_str() == app.name);
     let failed = |severity, outcome: &str| {

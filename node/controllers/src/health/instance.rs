@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_api::state::InstanceState;
 use flotilla_proxy::Dependency;
 use flotilla_raft_store::{App, Fleet, GenerationId, Member};
-use flotilla_spec::{AppName, AppSpec, BundleId, ReplicationRole};
+use flotilla_spec::{AppName, AppSpec, BundleId};
 
 use super::node::NodeStatus;
 use crate::{
-    cluster::observed::{GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport},
+    cluster::observed::{
+        GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetFailure, TargetReport,
+    },
     withdrawal::{Targets, guards_all_requests, required_dependencies},
 };
 
@@ -23,18 +26,6 @@ pub(super) struct Instance<'a> {
     pub(super) reason: String,
     pub(super) cause: Cause,
     pub(super) faults: Vec<TargetFault<'a>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum InstanceState {
-    Healthy,
-    /// The node serves the app, but some of the app's upstream targets, pools or health probes fail.
-    Degraded,
-    Down,
-    /// The app's state on the node is unknown, because the leader has no recent status report from that node.
-    Unknown,
-    /// The node is about to serve the app.
-    Pending,
 }
 
 /// Why an app is in its current health state on a node. The cause determines whether a problem is attributed to the
@@ -76,26 +67,14 @@ impl TargetState {
     pub fn of(report: &TargetReport) -> Self {
         let TargetReport { endpoints, available, ejected, failing, .. } = *report;
         let failed = ejected + failing;
-        let is_unchecked = available < endpoints && report.detail.is_empty();
+
         match available {
             0 if report.is_pending() => Self::Pending,
             0 => Self::Down,
             _ if failed >= endpoints => Self::Down,
-            _ if failed > 0 || (available < endpoints && !is_unchecked) => Self::PartlyUp,
+            _ if failed > 0 || report.has_failed_endpoint() => Self::PartlyUp,
             _ if report.is_terminating() => Self::PartlyUp,
             _ => Self::Up,
-        }
-    }
-}
-
-impl InstanceState {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Down => "down",
-            Self::Unknown => "unknown",
-            Self::Pending => "pending",
         }
     }
 }
@@ -110,10 +89,10 @@ impl TargetFault<'_> {
     }
 
     pub(super) fn detail(&self) -> &str {
-        match self.report.detail.as_str() {
-            "" if self.report.ejected > 0 => "ejected after consecutive failures",
-            "" => "it has no address",
-            detail => detail,
+        match self.report.failure {
+            None if self.report.ejected > 0 => "ejected after consecutive failures",
+            None => "it has no address",
+            Some(_) => self.report.detail(),
         }
     }
 }
@@ -193,10 +172,11 @@ fn judge(
         judged.iter().flat_map(|one| &one.probes).find(|probe| probe.state == ProbeState::Failing);
     match (newest, failing_probe, fault) {
         (Some(newest), _, _) if newest.readiness == Readiness::Rejected => {
-            (impaired, Cause::App, newest.detail.clone())
+            (impaired, Cause::App, newest.detail())
         }
         (Some(newest), _, _) if node.rotation.impaired.outdated.contains(app) => {
-            let cause = if newest.detail.is_empty() { "it would answer less" } else { &newest.detail };
+            let cause =
+                newest.obstacle.as_ref().map_or("it would answer less".to_owned(), ToString::to_string);
             (
                 impaired,
                 Cause::App,
@@ -278,7 +258,7 @@ impl<'a> TargetSummary<'a> {
                 .iter()
                 .copied()
                 .find(|pool| uses.iter().any(|one| one.dependency == **pool));
-            let is_standby = uses.iter().all(|one| ReplicationRole::is_mismatch(&one.detail));
+            let is_standby = uses.iter().all(|one| matches!(one.failure, Some(TargetFailure::WrongRole(_))));
             if !is_standby || empty_pool.is_some() {
                 self.faults.push(TargetFault { report, state, empty_pool });
             }

@@ -56,7 +56,7 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
         }
         NodeStatus::Down => (NodeHealthState::Down, DOWN_REASON),
         NodeStatus::Stopped => (NodeHealthState::Stopped, STOPPED_REASON),
-        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
+        NodeStatus::Reporting(report) if report.disk.is_degraded => {
             (NodeHealthState::Degraded, &*report.disk.problem)
         }
         NodeStatus::Reporting(report) if report.is_unreachable => {
@@ -157,7 +157,7 @@ pub(super) fn panic_problems(fleet: &Fleet, observed: Option<&ObservedState>) ->
 pub(super) fn fault_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<HealthProblem> {
     let mut nodes_by_message = BTreeMap::<&str, Vec<String>>::new();
     for (node, member) in fleet.current_members() {
-        let report = observed.recent_report(node).filter(|report| report.disk.problem.is_empty());
+        let report = observed.recent_report(node).filter(|report| !report.disk.is_degraded);
         for message in report.into_iter().flat_map(|report| &report.load.concerns) {
             nodes_by_message.entry(message).or_default().push(member.name.clone());
         }
@@ -218,7 +218,7 @@ fn problem(
         NodeStatus::Stopped => {
             (ProblemKind::NodeStopped, format!("node {name} is stopped: {STOPPED_REASON}"))
         }
-        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
+        NodeStatus::Reporting(report) if report.disk.is_degraded => {
             (ProblemKind::NodeDisk, format!("node {name}: {}", report.disk.problem))
         }
         NodeStatus::Reporting(report) if report.is_unreachable => {

@@ -94,7 +94,7 @@ fn discovery_problems<'a>(
     let mut lookups: BTreeMap<_, _> = stale.into_iter().map(by_error).collect();
     for app in apps.iter().filter(|app| !app.app.deleted) {
         for &(node, report) in &app.unresolved {
-            let impact = lookups.entry((source_of(&report.target), report.detail.as_str())).or_default();
+            let impact = lookups.entry((source_of(&report.target), report.detail())).or_default();
             impact.waiting.insert(app.name);
             impact.nodes.insert(node);
             impact.add_failure_time(report.failing_since_ms);

@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     cluster::observed::{GenerationReport, ObservedNode, Readiness, Resolution, TargetReport},
     coordinator::plan::WaitReason,
-    testing::{TestLog, app, member, report, spec},
+    testing::{TestLog, app, failure, member, obstacle, report, spec},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl Scenario {
             terminating: 0,
             addresses: Vec::new(),
             failing_since_ms: 0,
-            detail: String::new(),
+            failure: None,
         });
         let key = (app(name), generation);
         let serving = GenerationReport {
@@ -122,7 +122,9 @@ impl Scenario {
     }
 
     fn refuse(self, nodes: &[NodeId], prefix: &str) -> Self {
-        self.edit_targets(nodes, prefix, |target| (target.available, target.detail) = (0, "refused".into()))
+        self.edit_targets(nodes, prefix, |target| {
+            (target.available, target.failure) = (0, failure("refused"))
+        })
     }
 
     fn evaluate(&self, observed: Option<&ObservedState>) -> v1::HealthReply {
@@ -310,8 +312,9 @@ fn a_failing_target_is_one_problem_whose_severity_depends_on_what_is_left() {
 #[test]
 fn a_server_of_the_other_role_is_a_problem_only_if_its_pool_has_no_target() {
     let demote = |target: &str| {
-        let reason = flotilla_spec::ReplicationRole::Primary.mismatch();
-        Scenario::new().edit_targets(&NODES, target, |one| (one.available, one.detail) = (0, reason.into()))
+        let replica = Some(crate::cluster::observed::TargetFailure::WrongRole("it is a replica".to_owned()));
+        Scenario::new()
+            .edit_targets(&NODES, target, |one| (one.available, one.failure) = (0, replica.clone()))
     };
     demote("10.0.0.2").check("healthy | healthy healthy healthy | healthy healthy", &[]);
     demote(SHARED).check(
@@ -344,7 +347,7 @@ fn a_new_app_counts_the_nodes_that_prepare_it_and_names_a_missing_certificate() 
 fn an_unavailable_discovery_source_is_one_problem_and_its_apps_stay_healthy() {
     let fail = |target: &mut TargetReport| {
         target.target.insert_str(0, "consul:");
-        (target.resolution, target.detail) = (Resolution::Failed, "timeout".into());
+        (target.resolution, target.failure) = (Resolution::Failed, failure("timeout"));
     };
     Scenario::new().edit_targets(&NODES, "", fail).check(
         "degraded | healthy healthy healthy | healthy healthy",
@@ -364,11 +367,11 @@ fn a_failed_lookup_that_blocks_rollouts_is_one_problem_from_the_start() {
             resolution: Resolution::Failed,
             endpoints: 0,
             available: 0,
-            detail: "403 Forbidden".into(),
+            failure: failure("403 Forbidden"),
             ..serving.clone()
         };
         let preparing = report(&scenario.log.fleet, &key, Readiness::Preparing);
-        let reason = WaitReason::Preparing { detail: target.detail.clone() };
+        let reason = WaitReason::Preparing { detail: target.detail().to_owned() };
         scenario.waiting.push(WaitStatus::new(app(name), key.1, NODES[0], reason));
         let preparing = GenerationReport { targets: vec![target], ..preparing };
         scenario.node(NODES[0]).generations.insert(key, Arc::new(preparing));
@@ -406,7 +409,7 @@ fn terminating_endpoints_are_a_problem_only_if_a_target_has_no_others() {
     let terminate = |count| {
         Scenario::new().edit_targets(&NODES, SHARED, |target| {
             (target.endpoints, target.available, target.terminating) = (2, 2, count);
-            target.detail = if count == 2 { "terminating" } else { "" }.into();
+            target.failure = failure("terminating").filter(|_| count == 2);
         })
     };
     terminate(1).check("healthy | healthy healthy healthy | healthy healthy", &[]);
@@ -419,7 +422,7 @@ fn terminating_endpoints_are_a_problem_only_if_a_target_has_no_others() {
 #[test]
 fn apps_that_fail_for_the_same_reason_share_one_problem() {
     let reject = |generation: &mut GenerationReport| {
-        (generation.readiness, generation.detail) = (Readiness::Rejected, "port 443 is in use".into());
+        (generation.readiness, generation.obstacle) = (Readiness::Rejected, obstacle("port 443 is in use"));
     };
     Scenario::new().edit_reports(&NODES[1..], reject).check(
         "degraded | healthy healthy healthy | degraded degraded",
@@ -464,7 +467,7 @@ fn a_rollout_is_a_problem_once_it_is_stuck_or_has_failed() {
     scenario.coordinate(Transition::RollBack {
         app: app("a"),
         generation,
-        reason: format!("generation {generation} is slow"),
+        reason: "version 2 is slow".to_owned(),
     });
     let failed =
         "warning rollout_failed: app a: the rollout failed and is being rolled back: version 2 is slow";

@@ -141,24 +141,24 @@ impl FakeProxy {
 
     pub(crate) fn reports(&self, fleet: &Fleet) -> Generations {
         let running = self.running.iter().map(|(key, (phase, percent))| {
-            let missing = || "0 of 1 targets are healthy".to_owned();
-            let (readiness, detail) = match phase {
-                Phase::Prepared if self.targets_healthy => (Readiness::Ready, String::new()),
+            let missing = || crate::testing::obstacle("0 of 1 targets are healthy");
+            let (readiness, obstacle) = match phase {
+                Phase::Prepared if self.targets_healthy => (Readiness::Ready, None),
                 Phase::Prepared => (Readiness::Preparing, missing()),
-                Phase::Serving if self.targets_healthy => (Readiness::Serving, String::new()),
+                Phase::Serving if self.targets_healthy => (Readiness::Serving, None),
                 Phase::Serving => (Readiness::Serving, missing()),
-                Phase::Draining | Phase::Removing => (Readiness::Draining, String::new()),
+                Phase::Draining | Phase::Removing => (Readiness::Draining, None),
             };
             let in_use = self.pins.get(key).copied().unwrap_or(0);
             let (percent, can_respond) = (*percent, self.targets_healthy);
             let report =
-                GenerationReport { detail, in_use, percent, can_respond, ..report(fleet, key, readiness) };
+                GenerationReport { obstacle, in_use, percent, can_respond, ..report(fleet, key, readiness) };
             (key.clone(), report)
         });
         let rejected = self.rejected.iter().map(|key| {
-            let detail = "port is in use".to_owned();
+            let obstacle = crate::testing::obstacle("port is in use");
             let report =
-                GenerationReport { detail, can_respond: false, ..report(fleet, key, Readiness::Rejected) };
+                GenerationReport { obstacle, can_respond: false, ..report(fleet, key, Readiness::Rejected) };
             (key.clone(), report)
         });
         running.chain(rejected).map(|(key, report)| (key, Arc::new(report))).collect()

@@ -25,7 +25,7 @@ pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
         terminating: 0,
         addresses: Vec::from_iter((state == "drained-address").then(|| DRAINED.to_owned())),
         failing_since_ms: 0,
-        detail: if state == "down" { "refused" } else { "" }.to_owned(),
+        failure: crate::testing::failure("refused").filter(|_| state == "down"),
     };
     states.split(' ').map(|entry| target(entry.rsplit_once(':').unwrap())).collect()
 }

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+pub use flotilla_api::state::{ProbeKind, ProbeState};
 use flotilla_api::v1::ExpiringCertificate;
 use flotilla_proxy::{Dependency, GenerationStats};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
@@ -280,7 +281,7 @@ impl RunningState {
     /// Config generations that are serving on this node and report no problem.
     pub fn healthy_generations(&self) -> impl Iterator<Item = &(AppName, GenerationId)> {
         let is_healthy =
-            |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
+            |report: &GenerationReport| report.readiness == Readiness::Serving && report.is_healthy();
         self.generations.iter().filter(move |(_, report)| is_healthy(report)).map(|(key, _)| key)
     }
 }
@@ -329,9 +330,8 @@ pub struct GenerationReport {
     pub readiness: Readiness,
     /// Percentage of the app's clients on the node that the config generation serves; 0 unless it is `Serving`.
     pub percent: u8,
-    /// Why the config generation is not ready on the node or was rejected; empty if it is healthy. A serving generation
-    /// with a non-empty text still receives traffic, but is unhealthy.
-    pub detail: String,
+    /// Why the generation is not ready or was rejected. A serving generation with an obstacle still receives traffic.
+    pub obstacle: Option<Obstacle>,
     pub warnings: Vec<String>,
     /// SHA-256 of the canonical form of the app spec from which the node compiled its proxy configuration.
     pub digest: [u8; 32],
@@ -350,6 +350,15 @@ pub struct GenerationReport {
     /// How many times since its start the node has found that its running proxy configuration differed from the desired
     /// one, and repaired it.
     pub repairs: u64,
+}
+
+/// What keeps a generation from being healthy on a node. The text is only for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// First lookups or health checks have not finished, and none has failed.
+    Unchecked(String),
+    /// A target or a probe fails, or the generation lacks a certificate, a port or its files.
+    Blocked(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -383,13 +392,36 @@ pub struct TargetReport {
     /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
     /// does not fail.
     pub failing_since_ms: u64,
-    pub detail: String,
+    pub failure: Option<TargetFailure>,
+}
+
+/// Why the lookup of a target fails, or one of its endpoints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TargetFailure {
+    Refused,
+    /// The server works, but has the other replication role.
+    WrongRole(String),
+    Other(String),
 }
 
 impl TargetReport {
+    /// Describes the failure, if there is one.
+    pub fn detail(&self) -> &str {
+        match &self.failure {
+            None => "",
+            Some(TargetFailure::Refused) => "connection refused",
+            Some(TargetFailure::WrongRole(text) | TargetFailure::Other(text)) => text,
+        }
+    }
+
+    /// Whether an endpoint is unavailable for another reason than that its first check has not finished.
+    pub fn has_failed_endpoint(&self) -> bool {
+        self.available < self.endpoints && self.failure.is_some()
+    }
+
     /// Whether the target has no endpoint only because its first lookup or health check has not finished.
     pub fn is_pending(&self) -> bool {
-        let is_unchecked = self.endpoints > 0 && self.detail.is_empty();
+        let is_unchecked = self.endpoints > 0 && self.failure.is_none();
         self.available == 0 && (self.resolution == Resolution::Pending || is_unchecked)
     }
 
@@ -404,22 +436,8 @@ pub struct ProbeReport {
     pub name: String,
     pub kind: ProbeKind,
     pub state: ProbeState,
-    /// Why the readiness or liveness probe is not passing; empty if it passes.
-    pub detail: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbeKind {
-    Readiness,
-    Liveness,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbeState {
-    /// The readiness or liveness probe has too few results so far to count as passing or failing.
-    Pending,
-    Passing,
-    Failing,
+    /// The last failure; `None` if the probe passes or has not failed yet.
+    pub error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -472,7 +490,12 @@ impl ObservedState {
 
 impl GenerationReport {
     pub fn is_healthy(&self) -> bool {
-        matches!(self.readiness, Readiness::Ready | Readiness::Serving) && self.detail.is_empty()
+        matches!(self.readiness, Readiness::Ready | Readiness::Serving) && self.obstacle.is_none()
+    }
+
+    /// Describes the obstacle, if there is one.
+    pub fn detail(&self) -> String {
+        self.obstacle.as_ref().map(Obstacle::to_string).unwrap_or_default()
     }
 
     /// Describes the first failing liveness probe; `None` if there is none.
@@ -483,14 +506,21 @@ impl GenerationReport {
     }
 }
 
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Unchecked(text) | Self::Blocked(text)) = self;
+        f.write_str(text)
+    }
+}
+
 impl fmt::Display for ProbeReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, kind, state: _, detail } = self;
+        let Self { name, kind, state: _, error } = self;
         let kind = match kind {
             ProbeKind::Readiness => "probe",
             ProbeKind::Liveness => "liveness probe",
         };
-        let detail = if detail.is_empty() { "no result yet" } else { detail };
-        write!(f, "{kind} `{name}`: {detail}")
+
+        write!(f, "{kind} `{name}`: {}", error.as_deref().unwrap_or("no result yet"))
     }
 }

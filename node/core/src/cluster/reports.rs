@@ -367,7 +367,7 @@ mod tests {
             let report = GenerationReport {
                 readiness: Readiness::Serving,
                 percent: 100,
-                detail: String::new(),
+                obstacle: None,
                 warnings: Vec::new(),
                 digest: [0; 32],
                 in_use,

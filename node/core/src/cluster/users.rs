@@ -110,13 +110,8 @@ pub fn put_user(user: v1::User) -> Result<(String, Change), Status> {
     if name.is_empty() || name.len() > 64 || !name.bytes().all(is_valid) {
         return Err(invalid("a user name must have 1 to 64 letters, digits, `-`, `_`, `.` or `@`"));
     }
-    let role = match role.as_str() {
-        "viewer" => Role::Viewer,
-        "deployer" => Role::Deployer,
-        "operator" => Role::Operator,
-        "admin" => Role::Admin,
-        _ => return Err(invalid("the role must be viewer, deployer, operator or admin")),
-    };
+    let role =
+        parse_role(&role).ok_or_else(|| invalid("the role must be viewer, deployer, operator or admin"))?;
     if !apps.is_empty() && role != Role::Deployer {
         return Err(invalid("only a deployer can be limited to apps: the other roles apply to all apps"));
     }
@@ -249,6 +244,12 @@ impl Enrolment {
             user: self.user,
         })
     }
+}
+
+pub fn parse_role(name: &str) -> Option<Role> {
+    [Role::Viewer, Role::Deployer, Role::Operator, Role::Admin]
+        .into_iter()
+        .find(|role| role.to_string() == name)
 }
 
 #[cfg(test)]

@@ -353,12 +353,7 @@ impl Replica {
         let superseded = metrics::RolloutOutcome::superseded(&fleet, &command.change, time);
         let started = Instant::now();
         let outcome = self.proposer.propose(command).await;
-        let result = match &outcome {
-            Ok(Ok(_)) => "applied",
-            Ok(Err(_)) => "refused",
-            Err(_) => "failed",
-        };
-        metrics::record_proposal(result, started.elapsed());
+        metrics::record_proposal(&outcome, started.elapsed());
         if let Ok(Ok(_)) = outcome {
             // The result arrives only after the entry has been applied on this node.
             superseded.into_iter().for_each(|superseded| superseded.record_if_superseded(&self.fleet()));

@@ -185,10 +185,15 @@ pub(crate) fn record_fsync(elapsed: Duration) {
     histogram!("flotilla_raft_fsync_duration_seconds").record(elapsed.as_secs_f64());
 }
 
-/// Counts a Raft proposal by this leader. `result` is `applied`, `refused` (by the state machine) or `failed`.
-pub(crate) fn record_proposal(result: &'static str, elapsed: Duration) {
+/// Counts a Raft proposal by this leader. The inner error is a rejection by the state machine.
+pub(crate) fn record_proposal<T, R, E>(outcome: &Result<Result<T, R>, E>, elapsed: Duration) {
+    let result = match outcome {
+        Ok(Ok(_)) => "applied",
+        Ok(Err(_)) => "refused",
+        Err(_) => "failed",
+    };
     counter!("flotilla_raft_proposals_total", "result" => result).increment(1);
-    if result != "failed" {
+    if outcome.is_ok() {
         histogram!("flotilla_raft_commit_duration_seconds").record(elapsed.as_secs_f64());
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{lineage::Lineage, weighted_index::scale};
+use super::{EndpointError, lineage::Lineage, weighted_index::scale};
 
 /// Limits the interval while an endpoint is only presumed to be up, because a rollout or reload waits for it.
 pub(super) const PRESUMED_CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ pub(super) type CheckResult = Result<Option<Arc<Lineage>>, CheckError>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CheckError {
     pub(super) kind: FailureKind,
-    pub(super) reason: String,
+    pub(super) reason: EndpointError,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,19 +34,30 @@ pub(super) enum FailureKind {
     Full,
     /// The check has left a MySQL handshake unfinished, which counts towards the server's `max_connect_errors`.
     Abandoned,
+    /// This node lacks memory or file descriptors, which says nothing about the endpoint.
+    Shortage,
     Other,
+}
+
+impl CheckError {
+    pub(super) fn new(kind: FailureKind, reason: impl Into<String>) -> Self {
+        Self { kind, reason: EndpointError::Check(reason.into()) }
+    }
+
+    pub(super) fn refused() -> Self {
+        Self { kind: FailureKind::Refused, reason: EndpointError::Refused }
+    }
 }
 
 impl From<String> for CheckError {
     fn from(reason: String) -> Self {
-        Self { kind: FailureKind::Other, reason }
+        Self::new(FailureKind::Other, reason)
     }
 }
 
-#[cfg(test)]
-impl CheckError {
-    pub(super) fn refused() -> Self {
-        Self { kind: FailureKind::Refused, reason: "connection refused".to_owned() }
+impl From<&str> for CheckError {
+    fn from(reason: &str) -> Self {
+        Self::new(FailureKind::Other, reason)
     }
 }
 
@@ -74,7 +85,7 @@ impl Health {
 
     /// Returns the state of an endpoint that is excluded from both traffic and health checks.
     pub(super) fn excluded(reason: &str) -> Self {
-        Self { available: Some(false), last_error: Some(reason.to_owned().into()), ..Self::default() }
+        Self { available: Some(false), last_error: Some(reason.into()), ..Self::default() }
     }
 
     /// Returns the state of an endpoint that is up in the pool or process that this one replaces.
@@ -108,8 +119,8 @@ impl Health {
     }
 
     /// Returns the reason why the endpoint's last health check failed; `None` if it passed.
-    pub(super) fn last_error(&self) -> Option<&str> {
-        self.last_error.as_ref().map(|error| error.reason.as_str())
+    pub(super) fn last_error(&self) -> Option<&EndpointError> {
+        self.last_error.as_ref().map(|error| &error.reason)
     }
 
     pub(super) fn lineage(&self) -> Option<&Lineage> {
@@ -303,7 +314,7 @@ mod tests {
             (Ok(None), true, None),
         ] {
             assert_eq!(health.record(result, 2, 3), changed);
-            assert_eq!(health.last_error(), error);
+            assert_eq!(health.last_error().map(ToString::to_string).as_deref(), error);
         }
     }
 

@@ -47,7 +47,6 @@ const HOST_UNREACHABLE_WAIT: Duration = Duration::from_secs(4);
 /// Maximum number of bytes of a UDP health check response that are searched for the expected content.
 const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 
-const SHORTAGE: &str = "this node lacks memory or file descriptors";
 const SHORTAGE_DELAY: Duration = Duration::from_millis(250);
 
 /// The parameters of one health check: the endpoint, and how to check it.
@@ -100,10 +99,10 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
         let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut stage)).await;
         match (result, stage) {
             // The endpoint keeps its state until it can be checked.
-            (Ok(Err(error)), _) if error.reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
-            (Ok(Err(error)), _) if error.reason == protocols::FULL => {
-                return Err(CheckError { kind: FailureKind::Full, ..error });
+            (Ok(Err(error)), _) if error.kind == FailureKind::Shortage => {
+                tokio::time::sleep(SHORTAGE_DELAY).await
             }
+
             (Ok(Err(error)), Stage::Step(step)) => {
                 return Err(format!("step {step}: {}", error.reason).into());
             }
@@ -113,14 +112,14 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
             (Ok(result), _) => return result,
             (Err(_), Stage::Handshake) => {
                 let reason = format!("timed out after {:?}", probe.timeout);
-                return Err(CheckError { kind: FailureKind::Abandoned, reason });
+                return Err(CheckError::new(FailureKind::Abandoned, reason));
             }
             (Err(_), Stage::Step(step)) => {
                 return Err(format!("step {step}: timed out after {:?}", probe.timeout).into());
             }
             (Err(_), Stage::Connecting) => {
                 let reason = format!("timed out after {:?} while connecting", probe.timeout);
-                return Err(CheckError { kind: FailureKind::Unreachable, reason });
+                return Err(CheckError::new(FailureKind::Unreachable, reason));
             }
             (Err(_), Stage::Other) => return Err(format!("timed out after {:?}", probe.timeout).into()),
         }
@@ -156,7 +155,7 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
     // After a LOCAL header, however, the server reads the peer address from the socket, which fails once it is reset.
     // Postfix 3.7 then exits. And databases log a reset in the middle of their protocol.
     if probe.send_proxy != Some(ProxyVersion::V2) && !probe.has_dialogue() {
-        stream.set_zero_linger().map_err(|err| describe_io_error(&err))?;
+        stream.set_zero_linger().map_err(|err| io_error(&err))?;
     }
     if let Some(version) = probe.send_proxy {
         // As in HAProxy, version 1 has the check's own addresses, because some servers reject `UNKNOWN`.
@@ -164,8 +163,8 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
             stream.local_addr().ok().zip(probe.address.inet()).filter(|_| version == ProxyVersion::V1);
         let header = proxy_protocol::write(version, addresses, &Tlvs::default());
         // The header is a few bytes and the send buffer is empty, so one write is enough.
-        stream.writable().await.map_err(|err| describe_io_error(&err))?;
-        stream.try_write(&header).map_err(|err| describe_io_error(&err))?;
+        stream.writable().await.map_err(|err| io_error(&err))?;
+        stream.try_write(&header).map_err(|err| io_error(&err))?;
     }
     let result = match kind {
         CheckKind::None | CheckKind::Udp => Ok(()),
@@ -189,27 +188,28 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
         CheckKind::Grpc => {
             let authority = authority(probe);
             match tls_params(probe)? {
-                None => grpc_health(stream, &authority, service).await,
+                None => Ok(grpc_health(stream, &authority, service).await?),
                 Some(tls) => {
-                    check_origin(tls_handshake(tls, stream).await?, &format!("https://{authority}"), service)
-                        .await
+                    let stream = tls_handshake(tls, stream).await?;
+                    Ok(check_origin(stream, &format!("https://{authority}"), service).await?)
                 }
             }
         }
     };
-    Ok(result.map(|()| None)?)
+    result.map(|()| None)
 }
 
 fn connect_error(err: &io::Error) -> CheckError {
     let kind = match err.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => FailureKind::Refused,
+        io::ErrorKind::ConnectionRefused => return CheckError::refused(),
+        io::ErrorKind::HostUnreachable => FailureKind::Refused,
         // Linux reports a blackhole route as `EINVAL`.
         io::ErrorKind::NetworkUnreachable | io::ErrorKind::InvalidInput | io::ErrorKind::TimedOut => {
             FailureKind::Unreachable
         }
-        _ => FailureKind::Other,
+        _ => return io_error(err),
     };
-    CheckError { kind, reason: describe_io_error(err) }
+    CheckError { kind, ..io_error(err) }
 }
 
 /// A TCP check delays the last ACK of its handshake, as HAProxy does, so that the server accepts nothing before the
@@ -277,11 +277,11 @@ fn tls_params(probe: &Probe) -> Result<Option<TlsParams>, String> {
 async fn tls_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     (config, name): TlsParams,
     stream: S,
-) -> Result<TlsStream<S>, String> {
+) -> Result<TlsStream<S>, CheckError> {
     TlsConnector::from(config)
         .connect(name, stream)
         .await
-        .map_err(|err| format!("TLS: {}", error::describe(&err)))
+        .map_err(|err| format!("TLS: {}", error::describe(&err)).into())
 }
 
 /// Returns the authority (`host:port`) for a health check request. The port is omitted if it is HTTP's default, 80 (RFC
@@ -295,14 +295,16 @@ fn authority(Probe { address, host, .. }: &Probe) -> String {
 
 /// Returns a short description of a health check's I/O error, such as "connection refused" for "Connection refused (os
 /// error 111)".
-fn describe_io_error(err: &io::Error) -> String {
+fn io_error(err: &io::Error) -> CheckError {
     match err.raw_os_error() {
-        Some(_) if is_shortage(err) => SHORTAGE.to_owned(),
+        Some(_) if is_shortage(err) => {
+            CheckError::new(FailureKind::Shortage, "this node lacks memory or file descriptors")
+        }
         // Only a Unix socket gives this error.
-        Some(_) if err.kind() == io::ErrorKind::NotFound => "no such file".to_owned(),
+        Some(_) if err.kind() == io::ErrorKind::NotFound => "no such file".into(),
         // The standard library calls every kind without a name "uncategorized error".
-        Some(_) if !err.kind().to_string().starts_with("uncategorized") => err.kind().to_string(),
-        _ => err.to_string(),
+        Some(_) if !err.kind().to_string().starts_with("uncategorized") => err.kind().to_string().into(),
+        _ => err.to_string().into(),
     }
 }
 
@@ -317,7 +319,7 @@ mod tests {
     use super::*;
 
     async fn run(probe: &Probe) -> Result<(), String> {
-        super::run(probe).await.map(drop).map_err(|error| error.reason)
+        super::run(probe).await.map(drop).map_err(|error| error.reason.to_string())
     }
 
     #[test]

@@ -743,7 +743,7 @@ impl PoolTask {
                 self.log_messages.push(format!("target {address} available again"));
             }
             (_, _, Some(error)) => {
-                warn!(%app, pool, %address, error, "endpoint unavailable");
+                warn!(%app, pool, %address, error = error.to_string(), "endpoint unavailable");
                 self.log_messages.push(format!("target {address} unavailable: {error}"));
             }
         }

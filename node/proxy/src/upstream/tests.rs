@@ -142,9 +142,7 @@ async fn a_failing_endpoint_is_unavailable_until_it_passes_its_checks_again() {
     assert_eq!(fixture.available(), [], "nothing before the first check");
     fixture.wait_until("one up", |upstream| available(upstream) == [up_address]).await;
     let refused = |upstream: &Upstream| upstream.status()[1].endpoints[0].last_error.clone();
-    fixture
-        .wait_until("refused", |upstream| refused(upstream).as_deref() == Some("connection refused"))
-        .await;
+    fixture.wait_until("refused", |upstream| refused(upstream) == Some(EndpointError::Refused)).await;
     assert_eq!(fixture.upstream.status()[1].endpoints[0].available, Some(false));
 
     let back = TcpListener::bind(down_address).await.unwrap();

@@ -183,7 +183,10 @@ async fn a_starting_endpoint_is_reported_as_down_only_once_its_target_has_no_oth
     wait_until_available(&proxy, old.address, true).await;
     let endpoints = proxy.status().remove(0).targets.remove(0).endpoints;
     let starting = endpoints.iter().find(|one| one.address.inet() == Some(new)).unwrap();
-    assert_eq!((starting.available, starting.last_error.as_deref()), (None, Some("connection refused")));
+    assert_eq!(
+        (starting.available, &starting.last_error),
+        (None, &Some(flotilla_proxy::EndpointError::Refused))
+    );
 }
 
 #[tokio::test]

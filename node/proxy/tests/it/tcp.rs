@@ -257,6 +257,9 @@ async fn an_app_whose_target_is_itself_does_not_connect_to_itself() {
         let status = proxy.status_of(["web"]).into_iter().find(|status| status.generation == app.generation);
         let endpoint = &status.unwrap().targets[0].endpoints[0];
         assert_eq!(endpoint.available, Some(false));
-        assert!(endpoint.last_error.as_ref().unwrap().contains("a port of the app itself"), "{endpoint:?}");
+        assert!(
+            endpoint.last_error.as_ref().unwrap().to_string().contains("a port of the app itself"),
+            "{endpoint:?}"
+        );
     }
 }

@@ -475,7 +475,7 @@ async fn health_checks_of_a_unix_socket_use_tls_as_requests_do() {
         serve(&proxy, &config).await;
         let checked = || proxy.status()[0].targets[0].endpoints[0].clone();
         eventually("the health check has run", || checked().available == Some(want)).await;
-        let error = checked().last_error.unwrap_or_default();
+        let error = checked().last_error.map(|error| error.to_string()).unwrap_or_default();
         assert_eq!(error.starts_with("TLS: certificate verification failed: "), !want, "{error}");
     }
 }
@@ -534,7 +534,7 @@ async fn health_checks_pass_only_while_the_socket_file_exists() {
         serve(&proxy, &config).await;
         let endpoint = || proxy.status()[0].targets[0].endpoints[0].clone();
         eventually("the check fails", || endpoint().available == Some(false)).await;
-        assert_eq!(endpoint().last_error.as_deref(), Some("no such file"));
+        assert_eq!(endpoint().last_error.unwrap().to_string(), "no such file");
         let mut client = connect(listen).await;
         assert_eq!(get(&mut client, "/").await.0, 503);
         let origin = UnixOrigin::http(&path, Vec::new());

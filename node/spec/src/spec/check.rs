@@ -104,21 +104,6 @@ pub enum ReplicationRole {
     Replica,
 }
 
-impl ReplicationRole {
-    /// Returns why a working server of the other role fails a check for this one.
-    pub const fn mismatch(self) -> &'static str {
-        match self {
-            Self::Primary => "it is a replica",
-            Self::Replica => "it is a primary",
-        }
-    }
-
-    /// Whether `reason` is the [`mismatch`](Self::mismatch) of a role.
-    pub fn is_mismatch(reason: &str) -> bool {
-        [Self::Primary, Self::Replica].map(Self::mismatch).contains(&reason)
-    }
-}
-
 /// One step of a TCP health check. It sends, and then waits for what it expects; either part may be missing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[non_exhaustive]

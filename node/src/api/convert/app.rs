@@ -1,6 +1,6 @@
 //! Converts apps, their generations and their ports to API messages.
 
-use flotilla_api::v1;
+use flotilla_api::{state, v1};
 use flotilla_raft_store::{
     App, AppChanged, Assignment, Cause, Desired, Fleet, GenerationId, NodeId, Outcome, RolloutState, ScaledBy,
 };
@@ -9,10 +9,11 @@ use flotilla_spec::{AppName, Listen, Replicas};
 use super::{
     app_status::{self, AppStatus},
     count,
-    rollout::{rollout_state_to_text, rollout_to_pb},
+    rollout::{rollout_state_to_pb, rollout_to_pb},
     target::target_setting_to_pb,
 };
 use crate::{
+    api::migration,
     balancer::convert::protocol_to_text,
     cluster::{
         convert::probe_to_pb,
@@ -84,7 +85,7 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         version: app.version,
         wanted: app.wanted.0,
         serving: app.serving.map_or(0, |generation| generation.0),
-        state: app_state(fleet, name, app, &status).to_owned(),
+        state: app_state(fleet, name, app, &status).into(),
         listen: spec.listen.iter().map(Listen::short).collect(),
         hosts: hosts(spec),
         pool_targets: pool_target_addresses(spec, &targets),
@@ -118,7 +119,9 @@ pub(crate) fn with_health(
 ) -> v1::App {
     let record = AppName::parse(&app.name).ok().and_then(|name| fleet.apps.get(&name));
     let mut health = record.map(|record| app_health(fleet, observed, record, suspension.clone(), expired));
-    health.iter_mut().for_each(|health| health.nodes.retain(|node| node.state != "healthy"));
+    health
+        .iter_mut()
+        .for_each(|health| health.nodes.retain(|node| node.state() != state::InstanceState::Healthy));
     v1::App { suspension, health, ..app }
 }
 
@@ -137,34 +140,29 @@ pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedA
     let (name, version) = (&app.spec.name, app.version);
     let (_, rollout) = fleet.newest_rollout(name).filter(|_| fleet.has_failed_apply(app))?;
     let rolled_back = if rollout.state.is_finished() { "was rolled back" } else { "is being rolled back" };
-    let outcome = match (app.serving, serving_version(app)) {
-        (None, _) => "has no earlier version to roll back to".to_owned(),
-        (Some(_), Some(serving)) => format!("{rolled_back} to version {serving}"),
-        (Some(serving), None) => format!("{rolled_back} to generation {serving}"),
+    let outcome = match app.serving {
+        None => "has no earlier version to roll back to".to_owned(),
+        Some(serving) => format!("{rolled_back} to {}", fleet.version_name(name, serving)),
     };
-    let reason = rollout.reason.clone();
-    let version_of = |generation| {
-        versions(fleet, name).find(|(known, _)| *known == generation).map(|(_, version)| version)
-    };
-    let cause = flotilla_api::with_versions(&reason, version_of);
-    let message = format!("the last apply failed: version {version} of {name} {outcome} ({cause})");
+    let reason = migration::with_versions(fleet, name, &rollout.reason);
+    let message = format!("the last apply failed: version {version} of {name} {outcome} ({reason})");
     Some(v1::FailedApply { version, reason, message })
 }
 
-pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, status: &AppStatus) -> &'static str {
+pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, status: &AppStatus) -> state::AppState {
     if app.deleted {
-        return "deleting";
+        return state::AppState::Deleting;
     }
     match fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| rollout.state) {
-        Some(RolloutState::Progressing) => "rolling out",
-        Some(RolloutState::Paused) => "paused",
-        Some(RolloutState::RollingBack) => "rolling back",
-        Some(RolloutState::RolledBack) => "rolled back",
-        Some(RolloutState::Failed) => "failed",
+        Some(RolloutState::Progressing) => state::AppState::RollingOut,
+        Some(RolloutState::Paused) => state::AppState::Paused,
+        Some(RolloutState::RollingBack) => state::AppState::RollingBack,
+        Some(RolloutState::RolledBack) => state::AppState::RolledBack,
+        Some(RolloutState::Failed) => state::AppState::Failed,
         Some(RolloutState::Completed | RolloutState::Superseded) | None => match status {
-            AppStatus { serving: 0, .. } => "down",
-            AppStatus { is_degraded: true, .. } => "degraded",
-            AppStatus { is_degraded: false, .. } => "serving",
+            AppStatus { serving: 0, .. } => state::AppState::Down,
+            AppStatus { is_degraded: true, .. } => state::AppState::Degraded,
+            AppStatus { is_degraded: false, .. } => state::AppState::Serving,
         },
     }
 }
@@ -215,18 +213,21 @@ pub(super) fn node_generation_to_pb(
 ) -> v1::NodeGeneration {
     let targets = report.iter().flat_map(|report| &report.targets).map(|target| v1::TargetStatus {
         target: target.target.clone(),
-        resolution: resolution_to_text(target.resolution).to_owned(),
+        resolution: resolution_to_pb(target.resolution).into(),
         endpoints: target.endpoints,
         available: target.available,
         failing: target.failing,
         ejected: target.ejected,
-        detail: target.detail.clone(),
+        detail: target.detail().to_owned(),
     });
     v1::NodeGeneration {
         node: fleet.node_name(node),
         generation: key.1.0,
-        desired: desired_to_text(assignment.desired).to_owned(),
-        readiness: report.as_ref().map_or("unknown", |report| readiness_to_text(report.readiness)).to_owned(),
+        desired: desired_to_pb(assignment.desired).into(),
+        readiness: report
+            .as_ref()
+            .map_or(state::Readiness::Unknown, |report| readiness_to_pb(report.readiness))
+            .into(),
         digest: report.as_ref().map(|report| hex::encode(report.digest)).unwrap_or_default(),
         ports: assignment.ports.iter().copied().map(u32::from).collect(),
         targets: targets.collect(),
@@ -234,7 +235,7 @@ pub(super) fn node_generation_to_pb(
         pins: report.as_ref().map_or(0, |report| report.in_use),
         probes: report.iter().flat_map(|report| &report.probes).map(probe_to_pb).collect(),
         repairs: report.as_ref().map_or(0, |report| report.repairs),
-        detail: report.map(|report| report.detail).unwrap_or_default(),
+        detail: report.map(|report| report.detail()).unwrap_or_default(),
     }
 }
 
@@ -260,7 +261,7 @@ pub(super) fn history_to_pb(entry: &flotilla_raft_store::HistoryEntry) -> v1::Hi
             Cause::Applied => "applied".to_owned(),
             Cause::RolledBackTo { version } => format!("rolled back to {version}"),
         },
-        outcome: entry.outcome.map_or("in progress", rollout_state_to_text).to_owned(),
+        outcome: entry.outcome.map_or(state::RolloutState::InProgress, rollout_state_to_pb).into(),
         spec: entry.spec.to_json(),
     }
 }
@@ -281,7 +282,7 @@ pub(crate) fn ports_to_pb(fleet: &Fleet, app: &str) -> v1::ListPortsReply {
                     protocol: protocol_to_text(listen.protocol).to_owned(),
                     app: name.to_string(),
                     generation: generation.0,
-                    desired: desired_to_text(assignment.desired).to_owned(),
+                    desired: desired_to_pb(assignment.desired).into(),
                     tls: listen.tls.is_some(),
                     version: versions(fleet, name)
                         .find(|(known, _)| *known == generation.0)
@@ -294,30 +295,30 @@ pub(crate) fn ports_to_pb(fleet: &Fleet, app: &str) -> v1::ListPortsReply {
     v1::ListPortsReply { ports }
 }
 
-pub(super) fn desired_to_text(desired: Desired) -> &'static str {
+pub(super) fn desired_to_pb(desired: Desired) -> state::Desired {
     match desired {
-        Desired::Prepare => "prepare",
-        Desired::Serve => "serve",
-        Desired::Drain => "drain",
-        Desired::Remove => "remove",
+        Desired::Prepare => state::Desired::Prepare,
+        Desired::Serve => state::Desired::Serve,
+        Desired::Drain => state::Desired::Drain,
+        Desired::Remove => state::Desired::Remove,
     }
 }
 
-pub(super) fn readiness_to_text(readiness: Readiness) -> &'static str {
+pub(super) fn readiness_to_pb(readiness: Readiness) -> state::Readiness {
     match readiness {
-        Readiness::Preparing => "preparing",
-        Readiness::Ready => "ready",
-        Readiness::Serving => "serving",
-        Readiness::Draining => "draining",
-        Readiness::Removed => "removed",
-        Readiness::Rejected => "rejected",
+        Readiness::Preparing => state::Readiness::Preparing,
+        Readiness::Ready => state::Readiness::Ready,
+        Readiness::Serving => state::Readiness::Serving,
+        Readiness::Draining => state::Readiness::Draining,
+        Readiness::Removed => state::Readiness::Removed,
+        Readiness::Rejected => state::Readiness::Rejected,
     }
 }
 
-pub(super) fn resolution_to_text(resolution: Resolution) -> &'static str {
+pub(super) fn resolution_to_pb(resolution: Resolution) -> state::Resolution {
     match resolution {
-        Resolution::Pending => "resolving",
-        Resolution::Resolved => "resolved",
-        Resolution::Failed => "unresolved",
+        Resolution::Pending => state::Resolution::Resolving,
+        Resolution::Resolved => state::Resolution::Resolved,
+        Resolution::Failed => state::Resolution::Unresolved,
     }
 }

@@ -116,8 +116,8 @@ pub(super) fn fleet_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<Str
         })
     });
     let disks = fleet.members.iter().filter_map(|(node, member)| {
-        let problem = &observed.recent_report(*node)?.disk.problem;
-        (!problem.is_empty()).then(|| format!("node {}: {problem}", member.name))
+        let disk = &observed.recent_report(*node)?.disk;
+        disk.is_degraded.then(|| format!("node {}: {}", member.name, disk.problem))
     });
     disks.chain(truncate_list(degraded.collect(), APPS_LISTED_MAX, "app")).collect()
 }
@@ -163,24 +163,22 @@ fn node_status(
         };
     };
     let reason = match newest.readiness {
-        _ if !newest.detail.is_empty() => newest.detail.clone(),
+        _ if let Some(obstacle) = &newest.obstacle => Some(obstacle.to_string()),
         Readiness::Serving
             if newest.targets.iter().any(|target| target.available > 0) && has_no_target(newest) =>
         {
-            "all of its reachable targets are drained".to_owned()
+            Some("all of its reachable targets are drained".to_owned())
         }
-        Readiness::Serving if has_no_target(newest) => "none of its targets is available".to_owned(),
+        Readiness::Serving if has_no_target(newest) => Some("none of its targets is available".to_owned()),
         // The generation's traffic share has just changed to 0 or 100 %, and the updated report has not arrived yet.
-        Readiness::Serving | Readiness::Ready => String::new(),
+        Readiness::Serving | Readiness::Ready => None,
         Readiness::Preparing | Readiness::Draining | Readiness::Removed | Readiness::Rejected => {
-            "it is not serving yet".to_owned()
+            Some("it is not serving yet".to_owned())
         }
     };
     match reported.into_iter().any(is_serving) {
-        true if reason.is_empty() => NodeStatus::Serving,
-        true => NodeStatus::Degraded(reason),
-        false if reason.is_empty() => NodeStatus::Failing("it is not serving yet".to_owned()),
-        false => NodeStatus::Failing(reason),
+        true => reason.map_or(NodeStatus::Serving, NodeStatus::Degraded),
+        false => NodeStatus::Failing(reason.unwrap_or_else(|| "it is not serving yet".to_owned())),
     }
 }
 
@@ -247,10 +245,10 @@ mod tests {
                 terminating: 0,
                 addresses: Vec::new(),
                 failing_since_ms: 0,
-                detail: String::new(),
+                failure: None,
             };
-            let detail = detail.to_owned();
-            GenerationReport { detail, targets: vec![target], ..report(&fleet, &key, readiness) }
+            let obstacle = crate::testing::obstacle(detail);
+            GenerationReport { obstacle, targets: vec![target], ..report(&fleet, &key, readiness) }
         };
         let healthy = || reported(Readiness::Serving, "", 1);
         let now = Duration::ZERO;

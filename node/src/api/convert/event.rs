@@ -1,8 +1,12 @@
 //! Converts entries of the cluster's event log to API messages. Performs no I/O.
 
+use std::collections::HashMap;
+
 use flotilla_api::v1;
 use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};
 use flotilla_spec::AppName;
+
+use crate::api::migration;
 
 /// A filter that selects entries of the cluster's event log.
 pub(crate) struct EventQuery {
@@ -35,14 +39,16 @@ pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply
 }
 
 pub(crate) fn event_to_pb(fleet: &Fleet, event: &Event) -> v1::Event {
-    let app = event.app.as_ref().filter(|_| event.message.contains("generation"));
     v1::Event {
-        versions: app.into_iter().flat_map(|app| super::app::versions(fleet, app)).collect(),
+        versions: HashMap::new(),
         index: event.index,
         time_ms: event.time.0,
         app: event.app.as_ref().map(ToString::to_string).unwrap_or_default(),
         node: event.node.map(|node| fleet.node_name(node)).unwrap_or_default(),
-        message: event.message.clone(),
+        message: match &event.app {
+            Some(app) => migration::with_versions(fleet, app, &event.message),
+            None => event.message.clone(),
+        },
     }
 }
 

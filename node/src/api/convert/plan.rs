@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_api::v1;
+use flotilla_api::{state::ChangeClass, v1};
 use flotilla_raft_store::{App, AppChanged, Fleet, Outcome};
 use flotilla_spec::Replicas;
 
@@ -11,7 +11,7 @@ use super::{
     rollout::strategy_to_text,
 };
 use crate::coordinator::{
-    change::{self, ChangeClass, NodeChange},
+    change::{self, NodeChange},
     placement,
 };
 
@@ -146,7 +146,7 @@ pub(super) fn value_to_text(value: &serde_json::Value) -> String {
 fn node_plan_to_pb(fleet: &Fleet, node_change: NodeChange) -> v1::NodePlan {
     v1::NodePlan {
         node: fleet.node_name(node_change.node),
-        change_class: node_change.class.code().to_owned(),
+        change_class: node_change.class.into(),
         ports: node_change.ports.into_iter().map(|port| port.number.into()).collect(),
     }
 }

@@ -1,15 +1,16 @@
 //! Converts rollouts to API messages, and parses rollout actions.
 
-use flotilla_api::v1;
+use flotilla_api::{state, v1};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{
-    app::{digest_matches, readiness_to_text},
+    app::{digest_matches, readiness_to_pb},
     count,
 };
 use crate::{
-    cluster::reports::Reports,
+    api::migration,
+    cluster::{observed::Obstacle, reports::Reports},
     coordinator::{pace, plan::WaitStatus},
     error::MalformedMessage,
     health::NO_LEADER,
@@ -44,9 +45,9 @@ pub(crate) fn rollout_to_pb(
         app: app.to_string(),
         from: rollout.from.map_or(0, |from| from.0),
         to: generation.0,
-        state: rollout_state_to_text(rollout.state).to_owned(),
+        state: rollout_state_to_pb(rollout.state).into(),
         finished,
-        reason: rollout.reason.clone(),
+        reason: migration::with_versions(fleet, app, &rollout.reason),
         started_ms: began.0,
         progressed_ms: began.0 + progressed,
         steps: steps_to_pb(fleet, rollout, &key, reports),
@@ -72,18 +73,23 @@ pub(super) fn steps_to_pb(
 ) -> Vec<v1::RolloutStep> {
     let steps = rollout.steps.iter().map(|(&node, step)| {
         let report = reports.generation(node, key);
-        let (step, failure) = step_to_text(step);
-        let detail =
-            if failure.is_empty() { report.as_ref().map_or("", |report| &report.detail) } else { failure };
+        let detail = match step {
+            Step::Failed { reason } => reason.clone(),
+            _ => report.as_ref().map(|report| report.detail()).unwrap_or_default(),
+        };
+
         v1::RolloutStep {
             percent: percent_of(fleet, node, key).into(),
             node: fleet.node_name(node),
-            step: step.to_owned(),
-            detail: detail.to_owned(),
+            step: step_to_pb(step).into(),
+            is_blocked: report
+                .as_ref()
+                .is_some_and(|report| matches!(report.obstacle, Some(Obstacle::Blocked(_)))),
+            detail,
             readiness: report
                 .as_ref()
-                .map_or("unknown", |report| readiness_to_text(report.readiness))
-                .to_owned(),
+                .map_or(state::Readiness::Unknown, |report| readiness_to_pb(report.readiness))
+                .into(),
             live: reports.liveness.is_healthy(node),
             digest: report.as_ref().map(|report| hex::encode(report.digest)).unwrap_or_default(),
             digest_matches: digest_matches(fleet, key, report.as_ref()),
@@ -144,25 +150,25 @@ pub(crate) fn rollout_action(action: i32) -> Result<RolloutAction, MalformedMess
     }
 }
 
-pub(super) fn step_to_text(step: &Step) -> (&'static str, &str) {
+pub(super) fn step_to_pb(step: &Step) -> state::StepState {
     match step {
-        Step::Preparing { .. } => ("preparing", ""),
-        Step::Ready => ("ready", ""),
-        Step::Shifting { .. } => ("shifting", ""),
-        Step::Monitoring { .. } => ("monitoring", ""),
-        Step::Done => ("done", ""),
-        Step::Failed { reason } => ("failed", reason),
+        Step::Preparing { .. } => state::StepState::Preparing,
+        Step::Ready => state::StepState::Ready,
+        Step::Shifting { .. } => state::StepState::Shifting,
+        Step::Monitoring { .. } => state::StepState::Monitoring,
+        Step::Done => state::StepState::Done,
+        Step::Failed { .. } => state::StepState::Failed,
     }
 }
 
-pub(super) fn rollout_state_to_text(state: RolloutState) -> &'static str {
+pub(super) fn rollout_state_to_pb(state: RolloutState) -> state::RolloutState {
     match state {
-        RolloutState::Progressing => "progressing",
-        RolloutState::Paused => "paused",
-        RolloutState::RollingBack => "rolling back",
-        RolloutState::RolledBack => "rolled back",
-        RolloutState::Completed => "completed",
-        RolloutState::Failed => "failed",
-        RolloutState::Superseded => "superseded",
+        RolloutState::Progressing => state::RolloutState::Progressing,
+        RolloutState::Paused => state::RolloutState::Paused,
+        RolloutState::RollingBack => state::RolloutState::RollingBack,
+        RolloutState::RolledBack => state::RolloutState::RolledBack,
+        RolloutState::Completed => state::RolloutState::Completed,
+        RolloutState::Failed => state::RolloutState::Failed,
+        RolloutState::Superseded => state::RolloutState::Superseded,
     }
 }

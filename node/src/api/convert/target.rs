@@ -129,7 +129,11 @@ pub(crate) fn endpoints_to_pb(
                     target: target.target.to_string(),
                     address,
                     state: state.into(),
-                    detail: endpoint.available.and(endpoint.last_error.clone()).unwrap_or_default(),
+                    detail: endpoint
+                        .available
+                        .and(endpoint.last_error.as_ref())
+                        .map(ToString::to_string)
+                        .unwrap_or_default(),
                 };
                 // A target in several pools may pass only the check of its role, such as primary or replica.
                 let key = (&generation.app, &target.target, &endpoint.address);
@@ -177,7 +181,7 @@ fn state(is_drained: bool, per_node: &[TargetState]) -> state::TargetState {
 
 fn target_on_node_to_pb((node, report): (String, &TargetReport)) -> v1::TargetOnNode {
     let TargetReport { endpoints, available, ejected, failing, .. } = *report;
-    v1::TargetOnNode { node, endpoints, available, ejected, failing, detail: report.detail.clone() }
+    v1::TargetOnNode { node, endpoints, available, ejected, failing, detail: report.detail().to_owned() }
 }
 
 /// Returns an upstream target's status on each of `nodes`, in the config generation that is paired with the node, and

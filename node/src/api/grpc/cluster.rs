@@ -5,7 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use flotilla_api::v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step};
 use flotilla_node_core::migration;
 use flotilla_raft_store::{
-    ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, TrustChange,
+    ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, Role, TrustChange,
 };
 use futures_util::Stream;
 use tokio::sync::watch;
@@ -348,10 +348,11 @@ impl Cluster for Service {
         let (mut user, fleet) = (request.user.unwrap_or_default(), caller.fleet());
         // This command also issues new tokens for existing users, so what it omits must not widen their access.
         if let Some(existing) = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name)) {
-            if user.team.is_empty() && !request.leave_team && user.role != "admin" {
+            let role = users::parse_role(&user.role);
+            if user.team.is_empty() && !request.leave_team && role != Some(Role::Admin) {
                 user.team = existing.team.clone().unwrap_or_default();
             }
-            if user.apps.is_empty() && !has_all_apps && user.role == "deployer" {
+            if user.apps.is_empty() && !has_all_apps && role == Some(Role::Deployer) {
                 user.apps.clone_from(&existing.apps);
             }
         }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::{
+    state::DrainPhase,
     sync::Sender,
     v1::{self, fleet_client::FleetClient, fleet_server},
 };
@@ -585,7 +586,8 @@ impl fleet_server::Fleet for Service {
             admission::allow_rejoin(&caller, caller.principal.as_ref(), node).await?;
         }
         let before = describe(node).unwrap_or_default();
-        let is_empty = before.drain.as_ref().is_some_and(|drain| drain.phase == "empty" && !drain.leaves);
+        let is_empty =
+            before.drain.as_ref().is_some_and(|drain| drain.phase() == DrainPhase::Empty && !drain.leaves);
         if is_empty && matches!(change, Change::DrainNode { leaves: false, .. }) {
             caller.changed.record(false);
             return Ok(Response::new(before));
@@ -598,8 +600,12 @@ impl fleet_server::Fleet for Service {
             .await?
             .map_err(|rejection| rejected(&rejection))?;
         // A forced removal may be complete already.
-        let drain =
-            Some(v1::Drain { phase: "cut".to_owned(), over: true, leaves: true, ..v1::Drain::default() });
+        let drain = Some(v1::Drain {
+            phase: DrainPhase::Cut.into(),
+            over: true,
+            leaves: true,
+            ..v1::Drain::default()
+        });
         Ok(Response::new(describe(node).unwrap_or(v1::Node { drain, ..before })))
     }
 

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     agent::{Agent, CrashJournal},
     api::context::Components,
-    cluster::observed::{Readiness, RunningState, TargetReport},
+    cluster::observed::{Readiness, RunningState, TargetFailure, TargetReport},
     config::Config,
     host::sockets,
 };
@@ -277,9 +277,8 @@ fn pending_generations(
 ) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
-    let refuses = |target: &TargetReport| {
-        target.endpoints == 1 && target.detail == io::ErrorKind::ConnectionRefused.to_string()
-    };
+    let refuses =
+        |target: &TargetReport| target.endpoints == 1 && target.failure == Some(TargetFailure::Refused);
     for ((app, generation), report) in &running.generations {
         let key = format!("{app}/{generation}");
         let is_lost = report.readiness == Readiness::Rejected && serving.contains(&key);
@@ -290,9 +289,9 @@ fn pending_generations(
             Readiness::Ready | Readiness::Serving => {}
             // The old process has yet to notice this. Any other failure may be the fault of the new one.
             Readiness::Preparing if !report.targets.is_empty() && report.targets.iter().all(refuses) => {}
-            Readiness::Rejected => bail!("generation {generation} of {app} cannot run: {}", report.detail),
+            Readiness::Rejected => bail!("generation {generation} of {app} cannot run: {}", report.detail()),
             Readiness::Preparing | Readiness::Draining | Readiness::Removed => {
-                waiting.push(format!("generation {generation} of {app}: {}", report.detail));
+                waiting.push(format!("generation {generation} of {app}: {}", report.detail()));
             }
         }
         known.insert(key);
@@ -379,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_reload_does_not_wait_for_targets_that_all_refuse_connections() {
-        let target = |detail: &&str| TargetReport {
+        let target = |failure: &Option<TargetFailure>| TargetReport {
             target: "a:1".to_owned(),
             dependency: flotilla_proxy::Dependency::Pool("default".into()),
             resolution: Resolution::Resolved,
@@ -390,12 +389,16 @@ mod tests {
             terminating: 0,
             addresses: Vec::new(),
             failing_since_ms: 0,
-            detail: (*detail).to_owned(),
+            failure: failure.clone(),
         };
-        let (key, refused) = ((AppName::parse("web").unwrap(), GenerationId(1)), "connection refused");
-        for (details, expected) in
-            [(vec![refused], 0), (vec![refused, ""], 1), (vec!["timed out"], 1), (vec![], 1)]
-        {
+        let (key, refused) =
+            ((AppName::parse("web").unwrap(), GenerationId(1)), Some(TargetFailure::Refused));
+        for (details, expected) in [
+            (vec![refused.clone()], 0),
+            (vec![refused, None], 1),
+            (vec![testing::failure("timed out")], 1),
+            (vec![], 1),
+        ] {
             let mut report = testing::report(&Fleet::default(), &key, Readiness::Preparing);
             report.targets = details.iter().map(target).collect();
             let mut running = RunningState::default();

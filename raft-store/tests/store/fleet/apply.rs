@@ -562,7 +562,9 @@ fn a_host_moves_between_two_apps_of_one_change() {
     assert_eq!(
         message,
         format!(
-            "generation {generation} is rolling back to {old}: it fails; host `x.test` now belongs to app app-2"
+            "{} is rolling back to {}: it fails; host `x.test` now belongs to app app-2",
+            scenario.fleet.version_name(&name(1), generation),
+            scenario.fleet.version_name(&name(1), old)
         )
     );
     scenario.coordinate(Transition::RolledBack { app: name(1), generation, missing: String::new() });
@@ -991,12 +993,12 @@ fn events_record_the_progress_of_a_rollout() {
         scenario.fleet.events.iter().filter(about_app).map(|event| event.message.as_str()).collect();
     assert_eq!(old, GenerationId(5));
     let expected = [
-        "version 1 accepted; preparing generation 5 on n1",
-        "generation 5 is serving",
-        "version 2 accepted; preparing generation 8 on n1",
-        "node n1: generation 8: node n1: port 81 is in use",
-        "generation 8 is rolling back to 5: node n1: port 81 is in use",
-        "rolled back to generation 5",
+        "version 1 accepted; preparing version 1 on n1",
+        "version 1 is serving",
+        "version 2 accepted; preparing version 2 on n1",
+        "node n1: version 2: node n1: port 81 is in use",
+        "version 2 is rolling back to version 1: node n1: port 81 is in use",
+        "rolled back to version 1",
     ];
     assert_eq!(events, expected);
 }
@@ -1020,21 +1022,18 @@ fn each_wave_is_an_event_with_the_reason_for_advancing() {
         vec![(N1, Step::Done), (N2, share(100)), (N3, share(100))],
         &"é".repeat(EVENT_BYTES_MAX),
     );
-    let next = scenario.apply_app(APP, &[82], &[N1]);
+    scenario.apply_app(APP, &[82], &[N1]);
     scenario.apply(Change::DeleteApp { app: name(APP), if_version: None });
     let events: Vec<_> = scenario.fleet.events.iter().rev().map(|event| event.message.as_str()).collect();
     assert_eq!(events[0], "app app-1 deleted");
-    assert_eq!(events[1], format!("the rollout of generation {next} is superseded"));
+    assert_eq!(events[1], "the rollout of version 3 is superseded");
     assert!(events[2].starts_with("version 3 accepted"), "{}", events[2]);
-    assert_eq!(events[3], format!("the rollout of generation {new} is superseded"));
-    let long =
-        format!("generation {new} receives 100 % of the traffic on n2, n3; fully rolled out on n1 (éé");
-    assert!(events[4].starts_with(&long) && events[4].ends_with("é…"), "{}", events[4]);
+    assert_eq!(events[3], "the rollout of version 2 is superseded");
+    let long = "version 2 receives 100 % of the traffic on n2, n3; fully rolled out on n1 (éé";
+    assert!(events[4].starts_with(long) && events[4].ends_with("é…"), "{}", events[4]);
     assert!((EVENT_BYTES_MAX - 1..=EVENT_BYTES_MAX).contains(&events[4].len()), "{}", events[4].len());
-    let passed = format!(
-        "generation {new} receives 100 % of the traffic on n1 (n1 at 10 %: 0.0 % of 120 requests failed)"
-    );
-    assert_eq!(events[5..7], [passed, format!("generation {new} receives 10 % of the traffic on n1")]);
+    let passed = "version 2 receives 100 % of the traffic on n1 (n1 at 10 %: 0.0 % of 120 requests failed)";
+    assert_eq!(events[5..7], [passed, "version 2 receives 10 % of the traffic on n1"]);
 }
 
 #[test]
@@ -1046,10 +1045,7 @@ fn unassigning_an_app_is_an_event_unless_the_node_is_draining() {
         Transition::Assign { node, app, generation, desired: Desired::Drain }
     };
     scenario.coordinate(unassign(N2));
-    assert_eq!(
-        scenario.fleet.events.back().unwrap().message,
-        format!("node n2 is releasing generation {serving}")
-    );
+    assert_eq!(scenario.fleet.events.back().unwrap().message, "node n2 is releasing version 1");
     scenario.apply(drain(N3, 100, false, true));
     let drain_event = scenario.fleet.events.back().unwrap().message.clone();
     scenario.coordinate(unassign(N3));

@@ -117,7 +117,7 @@ fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
     let endpoint = |&available: &Option<bool>| flotilla_proxy::EndpointStatus {
         address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
         available,
-        last_error: (available == Some(false)).then(|| "connection refused".to_owned()),
+        last_error: (available == Some(false)).then_some(flotilla_proxy::EndpointError::Refused),
         ejected: false,
         is_terminating: false,
     };

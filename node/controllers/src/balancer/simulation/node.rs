@@ -325,7 +325,7 @@ impl Process {
             name: PROBED.to_owned(),
             kind: ProbeKind::Readiness,
             state: ProbeState::Pending,
-            detail: "HTTP 500".to_owned(),
+            error: Some("HTTP 500".to_owned()),
         });
         let inputs = ReportInputs {
             probes: Vec::from_iter(probe),
@@ -352,7 +352,7 @@ impl Generation {
         let endpoint = EndpointStatus {
             address: self.target.parse::<std::net::SocketAddr>().unwrap().into(),
             available,
-            last_error: (available == Some(false)).then(|| "connection refused".to_owned()),
+            last_error: (available == Some(false)).then_some(flotilla_proxy::EndpointError::Refused),
             ejected: false,
             is_terminating: false,
         };

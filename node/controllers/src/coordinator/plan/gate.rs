@@ -22,7 +22,6 @@
 use std::time::Duration;
 
 use flotilla_proxy::GenerationStats;
-use flotilla_raft_store::GenerationId;
 use flotilla_spec::AbortOn;
 
 use crate::cluster::observed::{BakeWindow, Baseline, is_silence};
@@ -64,7 +63,8 @@ pub(super) enum Verdict {
     },
 }
 
-pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId) -> Verdict {
+/// `from` names the old version in messages.
+pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: &str) -> Verdict {
     let BakeWindow { new, old, .. } = window;
     let needed = u64::from(policy.min_requests);
     if let Some(description) = check_failures(policy, new, old, from)
@@ -96,7 +96,7 @@ pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId
 pub(super) fn check_small_samples<'a>(
     policy: &AbortOn,
     windows: impl Iterator<Item = &'a BakeWindow>,
-    from: GenerationId,
+    from: &str,
 ) -> Option<String> {
     let small: Vec<_> =
         windows.filter(|window| window.new.requests < u64::from(policy.min_requests)).collect();
@@ -111,7 +111,7 @@ fn check_failures(
     policy: &AbortOn,
     new: &GenerationStats,
     old: &GenerationStats,
-    from: GenerationId,
+    from: &str,
 ) -> Option<String> {
     let kinds = [
         ("were answered with 5xx", new.errors, old.errors),
@@ -123,7 +123,7 @@ fn check_failures(
         kinds.into_iter().find(|(_, bad, old_bad)| exceeds(policy, *bad, total, *old_bad, old_total))?;
     let with_old = match old.requests {
         0 => String::new(),
-        total => format!("; with generation {from} {} of {total}", percent(old_bad, total)),
+        total => format!("; with {from}: {} of {total}", percent(old_bad, total)),
     };
     Some(format!("{} of {total} requests {description}{with_old}", percent(bad, total)))
 }
@@ -222,7 +222,7 @@ fn check_silence(needed: u64, window: &BakeWindow) -> Option<String> {
 }
 
 /// Summarizes the traffic observed during a rollout step for an event message, with all kinds of failures added up.
-pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
+pub(super) fn summarize(window: &BakeWindow, from: &str) -> String {
     let failures = |stats: &GenerationStats| stats.errors + stats.unreached + stats.resets;
     let failure_rate = |stats: &GenerationStats| percent(failures(stats), stats.requests);
     match (window.new.requests, window.old.requests) {
@@ -230,7 +230,7 @@ pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
         (new, 0) => format!("{} of {new} requests failed", failure_rate(&window.new)),
         (new, old) => {
             format!(
-                "{} of {new} requests failed; with generation {from} {} of {old}",
+                "{} of {new} requests failed; with {from}: {} of {old}",
                 failure_rate(&window.new),
                 failure_rate(&window.old)
             )
@@ -285,7 +285,7 @@ mod tests {
         {
             let new = GenerationStats { cache_hits, ..make_stats(200, errors) };
             let window = BakeWindow { new, old: old.clone(), ..BakeWindow::default() };
-            let verdict = evaluate(&AbortOn::default(), &window, GenerationId(1));
+            let verdict = evaluate(&AbortOn::default(), &window, "version 1");
             assert_eq!(verdict == Verdict::Pass, passes, "{verdict:?}");
         }
     }
@@ -304,7 +304,7 @@ mod tests {
     #[track_caller]
     fn check_window(window: &BakeWindow, expected: &str) {
         let policy = AbortOn { p99: Duration::from_millis(500), ..AbortOn::default() };
-        let actual = match evaluate(&policy, window, GenerationId(6)) {
+        let actual = match evaluate(&policy, window, "version 6") {
             Verdict::Pass => "pass".to_owned(),
             Verdict::TooFewSamples { sampled, required, is_idle } => {
                 format!("{sampled} of {required}, idle: {is_idle}")
@@ -322,20 +322,20 @@ mod tests {
         check(
             make_stats(1000, 51),
             make_stats(1000, 0),
-            "5.1 % of 1000 requests were answered with 5xx; with generation 6 0.0 % of 1000",
+            "5.1 % of 1000 requests were answered with 5xx; with version 6: 0.0 % of 1000",
         );
         // Failures that both generations have count against neither.
         check(make_stats(1000, 240), make_stats(1000, 200), "pass");
         check(
             make_stats(1000, 260),
             make_stats(1000, 200),
-            "26.0 % of 1000 requests were answered with 5xx; with generation 6 20.0 % of 1000",
+            "26.0 % of 1000 requests were answered with 5xx; with version 6: 20.0 % of 1000",
         );
         // Three requests to the old generation are too few for its failure rate to count.
         check(
             make_stats(100, 9),
             make_stats(3, 3),
-            "9.0 % of 100 requests were answered with 5xx; with generation 6 100.0 % of 3",
+            "9.0 % of 100 requests were answered with 5xx; with version 6: 100.0 % of 3",
         );
     }
 
@@ -346,7 +346,7 @@ mod tests {
                 new: make_stats(requests * times, errors * times),
                 ..BakeWindow::default()
             };
-            let (policy, from, part) = (AbortOn::default(), GenerationId(1), window(1));
+            let (policy, from, part) = (AbortOn::default(), "version 1", window(1));
             let fails = matches!(evaluate(&policy, &window(nodes), from), Verdict::Fail { .. });
             assert_eq!(check_small_samples(&policy, (0..nodes).map(|_| &part), from).is_some(), fails);
         }
@@ -472,7 +472,7 @@ mod tests {
             let (new, old) = (make_stats(answered, 0), with_slow(old_slow, 14));
             let window =
                 BakeWindow { age: UNANSWERED_BAKE_MAX, new, old, new_unanswered: 1, ..BakeWindow::default() };
-            let verdict = evaluate(&AbortOn::default(), &window, GenerationId(1));
+            let verdict = evaluate(&AbortOn::default(), &window, "version 1");
             assert_eq!(matches!(verdict, Verdict::Fail { .. }), expected, "{window:?}");
         }
     }
@@ -490,7 +490,7 @@ mod tests {
             (BakeWindow { old: with_slow(500, 14), ..hanging.clone() }, Verdict::Pass),
             (BakeWindow { new: with_slow(1000, 13), ..hanging }, Verdict::Pass),
         ] {
-            assert_eq!(evaluate(&AbortOn::default(), &window, GenerationId(1)), expected, "{window:?}");
+            assert_eq!(evaluate(&AbortOn::default(), &window, "version 1"), expected, "{window:?}");
         }
     }
 }

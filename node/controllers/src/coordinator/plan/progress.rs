@@ -165,8 +165,9 @@ impl ActiveRollout<'_> {
         let serves = report.is_some_and(|report| report.readiness == Readiness::Serving);
         let window = self.view.observed.windows.get(&(self.view.name.clone(), node));
         let compared = window.zip(self.rollout.from).filter(|_| self.has_bake());
-        let verdict =
-            compared.map(|(window, from)| gate::evaluate(&self.record.spec.rollout.abort_on, window, from));
+        let verdict = compared.map(|(window, from)| {
+            gate::evaluate(&self.record.spec.rollout.abort_on, window, &self.version_name(from))
+        });
         if serves && step.share().is_some() && matches!(self.view.liveness(node), NodeLiveness::Live(_)) {
             if let Some(failure) = report.and_then(GenerationReport::liveness_failure) {
                 return NodeAction::Fail(failure);
@@ -189,9 +190,9 @@ impl ActiveRollout<'_> {
         if let Some(report) = report {
             match report.readiness {
                 Readiness::Rejected if self.will_reallocate_ports(node) || self.has_just_resumed(step) => {
-                    return NodeAction::Wait(WaitReason::Preparing { detail: report.detail.clone() });
+                    return NodeAction::Wait(WaitReason::Preparing { detail: report.detail() });
                 }
-                Readiness::Rejected => return NodeAction::Fail(report.detail.clone()),
+                Readiness::Rejected => return NodeAction::Fail(report.detail()),
                 Readiness::Ready | Readiness::Serving if report.digest != self.record.digest => {
                     return NodeAction::Wait(WaitReason::SpecMismatch);
                 }
@@ -208,7 +209,7 @@ impl ActiveRollout<'_> {
             let why = certificates::missing_reason(self.view.fleet, &host, origin);
             return NodeAction::Wait(WaitReason::Certificate { host, reason: why });
         }
-        let detail = report.map_or(String::new(), |report| report.detail.clone());
+        let detail = report.map(GenerationReport::detail).unwrap_or_default();
         let is_healthy = report.is_some_and(GenerationReport::is_healthy);
         let has_share = |percent| serves && report.is_some_and(|report| report.percent >= percent);
         let now = self.view.now;
@@ -298,11 +299,15 @@ impl ActiveRollout<'_> {
         handover::next_owners(self.view.fleet, self.view.name)
     }
 
+    fn version_name(&self, generation: GenerationId) -> String {
+        self.view.fleet.version_name(self.view.name, generation)
+    }
+
     fn failed_small_samples(&self) -> Option<String> {
         let (view, from) = (self.view, self.rollout.from.filter(|_| self.has_bake())?);
         let live = self.rollout.steps.keys().filter(|node| view.observed.live(**node).is_some());
         let windows = live.filter_map(|node| view.observed.windows.get(&(view.name.clone(), *node)));
-        gate::check_small_samples(&self.record.spec.rollout.abort_on, windows, from)
+        gate::check_small_samples(&self.record.spec.rollout.abort_on, windows, &self.version_name(from))
     }
 
     /// Whether each rollout step has an observation period, during which traffic is checked against the abort
@@ -347,8 +352,9 @@ impl ActiveRollout<'_> {
                 NodeAction::Wait(WaitReason::Gate { sampled, required: needed, left })
             }
             Some(Verdict::TooFewSamples { .. } | Verdict::Pass) | None => {
-                let observation =
-                    window.map(|window| format!("at {percent} %: {}", gate::summarize(window, from)));
+                let observation = window.map(|window| {
+                    format!("at {percent} %: {}", gate::summarize(window, &self.version_name(from)))
+                });
                 NodeAction::Passed { percent, observation }
             }
         }
@@ -666,7 +672,7 @@ impl ActiveRollout<'_> {
         let last = observed.reports.get(&node).filter(|last| held.contains(&last.age) && !last.stopping);
         let report = last.and_then(|last| last.generations.get(&(self.view.name.clone(), self.generation)));
         matches!(self.view.liveness(node), NodeLiveness::Down)
-            && report.is_none_or(|report| report.detail.is_empty())
+            && report.is_none_or(|report| report.obstacle.is_none())
     }
 
     /// Whether all nodes have finished the rollout, except those that are down. When such a node returns, it catches up

@@ -135,7 +135,7 @@ pub(super) fn progress(view: &AppView<'_>, generation: GenerationId, rollout: &R
             NodeLiveness::Live(node_report) => match report {
                 Some(report) if report.readiness == Readiness::Serving && applied_all && has_left => continue,
                 _ => {
-                    let detail = report.map_or(String::new(), |report| report.detail.clone());
+                    let detail = report.map_or(String::new(), |report| report.detail());
                     if view.elapsed_while_live(rollout.progressed, node_report) >= deadline
                         && view.observed.grace_period_elapsed()
                     {
@@ -191,7 +191,7 @@ mod tests {
         for (generation, states) in [(from, stable.1), (to, new.1)] {
             let report = Arc::make_mut(&mut scenario.report(NODE).generations[&(web.clone(), generation)]);
             // A generation that fails its rollout may still serve.
-            (report.targets, report.detail) = (targets(states), "a probe fails".to_owned());
+            (report.targets, report.obstacle) = (targets(states), crate::testing::obstacle("a probe fails"));
         }
         let (fleet, observed) = (&scenario.log.fleet, &scenario.observed);
         let obstacle = rollback_obstacle(fleet, observed, &web);

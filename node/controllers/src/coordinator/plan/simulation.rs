@@ -509,7 +509,7 @@ fn check_readiness(before: &Fleet, observed: &ObservedState, transition: &Transi
     for (node, _) in steps.iter().filter(|(_, step)| matches!(step, Step::Preparing { .. })) {
         let last = observed.reports.get(node).filter(|last| last.age < REPORT_TIMEOUT * 5);
         let report = last.and_then(|last| last.generations.get(&key));
-        assert!(report.is_none_or(|report| report.detail.is_empty()), "{transition:?} skips node {node}");
+        assert!(report.is_none_or(|report| report.obstacle.is_none()), "{transition:?} skips node {node}");
     }
 }
 

@@ -300,7 +300,8 @@ impl Scenario {
             "gone" => return drop(node.generations.remove(&key)),
             other => panic!("unknown readiness: {other}"),
         };
-        let mut report = GenerationReport { detail: detail.to_owned(), ..report(fleet, &key, readiness) };
+        let mut report =
+            GenerationReport { obstacle: crate::testing::obstacle(detail), ..report(fleet, &key, readiness) };
         for setting in settings {
             match setting.split_once('=') {
                 Some(("pins", pins)) => report.in_use = pins.parse().unwrap(),
@@ -309,7 +310,7 @@ impl Scenario {
                     name: "live".to_owned(),
                     kind: ProbeKind::Liveness,
                     state: ProbeState::Failing,
-                    detail: detail.to_owned(),
+                    error: Some(detail.to_owned()),
                 }),
                 Some(("digest", _)) => report.digest = [0; 32],
                 _ => panic!("unknown setting `{setting}`"),

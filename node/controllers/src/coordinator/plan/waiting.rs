@@ -215,61 +215,56 @@ struct WaitStatusDisplay<'a> {
 impl fmt::Display for WaitStatusDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let WaitStatus { app, generation, node, reason } = self.waiting;
+        let version = self.fleet.version_name(app, *generation);
         write!(f, "node {}: ", self.fleet.node_name(*node))?;
         match reason {
-            WaitReason::Down => write!(f, "down; it gets generation {generation} when it returns"),
+            WaitReason::Down => write!(f, "down; it gets {version} when it returns"),
             WaitReason::DownDuringShift { left } => {
                 let left = ceil_seconds(*left);
-                write!(f, "went down while shifting to generation {generation}, {left} s left to recover")
+                write!(f, "went down while shifting to {version}, {left} s left to recover")
             }
-            WaitReason::Superseded => write!(f, "generation {generation} was superseded, and still serves"),
+            WaitReason::Superseded => write!(f, "{version} was superseded, and still serves"),
             WaitReason::NoReportYet => write!(f, "has not reported to the new leader yet"),
             WaitReason::Preparing { detail } => {
-                write!(f, "preparing generation {generation}{}", detail_suffix(detail))
+                write!(f, "preparing {version}{}", detail_suffix(detail))
             }
-            WaitReason::SpecMismatch => write!(f, "generation {generation} was built from a different spec"),
+            WaitReason::SpecMismatch => write!(f, "{version} was built from a different spec"),
             WaitReason::OthersNotReady => {
-                write!(f, "generation {generation} ready, waiting for all nodes to be ready")
+                write!(f, "{version} ready, waiting for all nodes to be ready")
             }
-            WaitReason::WaveFull => write!(f, "generation {generation} ready, waiting for its turn"),
+            WaitReason::WaveFull => write!(f, "{version} ready, waiting for its turn"),
             WaitReason::LastReplica => {
-                write!(f, "generation {generation} ready, but no other node serves the app now")
+                write!(f, "{version} ready, but no other node serves the app now")
             }
             WaitReason::NotReady { detail } => {
-                write!(f, "generation {generation} is not ready any more{}", detail_suffix(detail))
+                write!(f, "{version} is not ready any more{}", detail_suffix(detail))
             }
             WaitReason::Shifting { detail } => {
-                write!(f, "shifting traffic to generation {generation}{}", detail_suffix(detail))
+                write!(f, "shifting traffic to {version}{}", detail_suffix(detail))
             }
             WaitReason::Baking { left, required, percent } => {
                 let (left, required) = (ceil_seconds(*left), ceil_seconds(*required));
                 let at = if *percent == 100 { "ready".to_owned() } else { format!("at {percent} %") };
-                write!(f, "generation {generation} {at}, waiting for {left} s of {required} s bake")
+                write!(f, "{version} {at}, waiting for {left} s of {required} s bake")
             }
-            WaitReason::Canaries => write!(f, "generation {generation} ready, waiting for the canaries"),
+            WaitReason::Canaries => write!(f, "{version} ready, waiting for the canaries"),
             WaitReason::OthersBaking => {
-                write!(f, "generation {generation} passed its bake, waiting for other nodes")
+                write!(f, "{version} passed its bake, waiting for other nodes")
             }
             WaitReason::Promotion => {
-                write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote {app}`")
+                write!(f, "{version} waits to be promoted: `flotilla rollout promote {app}`")
             }
             WaitReason::ShiftLimit => {
-                write!(f, "generation {generation} ready, waiting for other apps' rollouts")
+                write!(f, "{version} ready, waiting for other apps' rollouts")
             }
             WaitReason::HostHandover { host, to } => {
-                write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
+                write!(f, "{version} ready, waiting until app `{to}` serves the host `{host}`")
             }
             WaitReason::ProxyHeader { balancer } => {
-                write!(
-                    f,
-                    "generation {generation} ready, waiting until balancer {balancer} stops sending PROXY headers"
-                )
+                write!(f, "{version} ready, waiting until balancer {balancer} stops sending PROXY headers")
             }
             WaitReason::Certificate { host, reason } => {
-                write!(
-                    f,
-                    "generation {generation} waits for a certificate for {host} (no deadline): {reason}"
-                )
+                write!(f, "{version} waits for a certificate for {host} (no deadline): {reason}")
             }
             WaitReason::Gate { sampled, required, left } => {
                 let left = ceil_seconds(*left);
@@ -283,31 +278,27 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 )
             }
             WaitReason::Unhealthy { detail } => {
-                write!(
-                    f,
-                    "generation {generation} is unhealthy, restarting its bake{}",
-                    detail_suffix(detail)
-                )
+                write!(f, "{version} is unhealthy, restarting its bake{}", detail_suffix(detail))
             }
             WaitReason::RollingBack { detail } => {
-                write!(f, "rolling back to generation {generation}{}", detail_suffix(detail))
+                write!(f, "rolling back to {version}{}", detail_suffix(detail))
             }
             WaitReason::Draining { in_use, left } => {
                 let left = ceil_seconds(*left);
-                write!(f, "draining generation {generation}, {in_use} in use, up to {left} s left")
+                write!(f, "draining {version}, {in_use} in use, up to {left} s left")
             }
             WaitReason::StillServing => {
-                write!(f, "generation {generation} keeps serving until its successor takes over")
+                write!(f, "{version} keeps serving until its successor takes over")
             }
-            WaitReason::Removing { in_use } => write!(f, "removing generation {generation}, {in_use} in use"),
+            WaitReason::Removing { in_use } => write!(f, "removing {version}, {in_use} in use"),
             WaitReason::AwaitingReplacement => {
-                write!(f, "keeps generation {generation} until another node serves the app")
+                write!(f, "keeps {version} until another node serves the app")
             }
             WaitReason::Handover { reason } => write!(f, "keeps the app, because {reason}"),
             WaitReason::StableFirst => {
-                write!(f, "prepares generation {generation} once the stable version is healthy on it")
+                write!(f, "prepares {version} once the stable version is healthy on it")
             }
-            WaitReason::NoCapacity { reason } => write!(f, "cannot place generation {generation}: {reason}"),
+            WaitReason::NoCapacity { reason } => write!(f, "cannot place {version}: {reason}"),
         }
     }
 }

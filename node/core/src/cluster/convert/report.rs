@@ -15,12 +15,13 @@ use super::member::port;
 use crate::{
     cluster::{
         observed::{
-            AppLoad, Baseline, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Outranked,
-            ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, Rotation, TargetReport,
+            AppLoad, Baseline, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Obstacle,
+            Outranked, ProbeReport, Readiness, Resolution, Rotation, TargetFailure, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
     error::MalformedMessage,
+    migration,
     raft::disk::DiskStatus,
 };
 
@@ -100,7 +101,8 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
             generation: generation.0,
             readiness: readiness_to_pb(report.readiness).into(),
             percent: report.percent.into(),
-            detail: report.detail.clone(),
+            obstacle: obstacle_to_pb(report.obstacle.as_ref()).into(),
+            detail: report.detail(),
             warnings: report.warnings.clone(),
             digest: report.digest.to_vec(),
             pins: report.in_use,
@@ -153,7 +155,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
             Arc::new(GenerationReport {
                 readiness,
                 percent: u8::try_from(report.percent).unwrap_or(u8::MAX),
-                detail: report.detail,
+                obstacle: obstacle(report.obstacle, report.detail),
                 warnings: report.warnings,
                 digest,
                 in_use: report.pins,
@@ -401,7 +403,47 @@ pub fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
     }
 }
 
-pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
+fn obstacle_to_pb(obstacle: Option<&Obstacle>) -> v1::generation_report::Obstacle {
+    use v1::generation_report::Obstacle as Pb;
+    match obstacle {
+        None => Pb::None,
+        Some(Obstacle::Unchecked(_)) => Pb::Unchecked,
+        Some(Obstacle::Blocked(_)) => Pb::Blocked,
+    }
+}
+
+fn obstacle(kind: i32, detail: String) -> Option<Obstacle> {
+    use v1::generation_report::Obstacle as Pb;
+    match Pb::try_from(kind) {
+        Ok(Pb::Unspecified) => obstacle(migration::obstacle_kind(&detail).into(), detail),
+        Ok(Pb::None) => None,
+        Ok(Pb::Unchecked) => Some(Obstacle::Unchecked(detail)),
+        Ok(Pb::Blocked) | Err(_) => Some(Obstacle::Blocked(detail)),
+    }
+}
+
+fn failure_to_pb(failure: Option<&TargetFailure>) -> v1::target_report::Failure {
+    use v1::target_report::Failure as Pb;
+    match failure {
+        None => Pb::None,
+        Some(TargetFailure::Refused) => Pb::Refused,
+        Some(TargetFailure::WrongRole(_)) => Pb::WrongRole,
+        Some(TargetFailure::Other(_)) => Pb::Other,
+    }
+}
+
+fn failure(kind: i32, detail: String) -> Option<TargetFailure> {
+    use v1::target_report::Failure as Pb;
+    match Pb::try_from(kind) {
+        Ok(Pb::Unspecified) => failure(migration::failure_kind(&detail).into(), detail),
+        Ok(Pb::None) => None,
+        Ok(Pb::Refused) => Some(TargetFailure::Refused),
+        Ok(Pb::WrongRole) => Some(TargetFailure::WrongRole(detail)),
+        Ok(Pb::Other) | Err(_) => Some(TargetFailure::Other(detail)),
+    }
+}
+
+fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     use v1::target_report::Resolution as Pb;
     let resolution = match target.resolution {
         Resolution::Pending => Pb::Pending,
@@ -414,7 +456,8 @@ pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
         resolution: resolution.into(),
         endpoints: target.endpoints,
         available: target.available,
-        detail: target.detail.clone(),
+        failure: failure_to_pb(target.failure.as_ref()).into(),
+        detail: target.detail().to_owned(),
         addresses: target.addresses.clone(),
         ejected: target.ejected,
         failing: target.failing,
@@ -423,7 +466,7 @@ pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     }
 }
 
-pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
+fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
     use v1::target_report::Resolution as Pb;
     let resolution = match Pb::try_from(target.resolution) {
         Ok(Pb::Pending) => Resolution::Pending,
@@ -443,7 +486,7 @@ pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage
         failing: target.failing,
         terminating: target.terminating,
         failing_since_ms: target.failing_since_ms,
-        detail: target.detail,
+        failure: failure(target.failure, target.detail),
         addresses: target.addresses,
     })
 }
@@ -451,42 +494,54 @@ pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage
 pub fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
     v1::ProbeStatus {
         name: probe.name.clone(),
-        kind: match probe.kind {
-            ProbeKind::Readiness => "readiness",
-            ProbeKind::Liveness => "liveness",
-        }
-        .to_owned(),
-        state: match probe.state {
-            ProbeState::Pending => "pending",
-            ProbeState::Passing => "passing",
-            ProbeState::Failing => "failing",
-        }
-        .to_owned(),
-        detail: probe.detail.clone(),
+        kind: probe.kind.into(),
+        state: probe.state.into(),
+        detail: probe.error.clone().unwrap_or_default(),
     }
 }
 
-pub fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
+fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
     Ok(ProbeReport {
-        kind: match probe.kind.as_str() {
-            "readiness" => ProbeKind::Readiness,
-            "liveness" => ProbeKind::Liveness,
-            other => return Err(MalformedMessage(format!("probe kind `{other}` is unknown"))),
-        },
-        state: match probe.state.as_str() {
-            "pending" => ProbeState::Pending,
-            "passing" => ProbeState::Passing,
-            "failing" => ProbeState::Failing,
-            other => return Err(MalformedMessage(format!("probe state `{other}` is unknown"))),
-        },
+        kind: probe
+            .kind()
+            .ok_or_else(|| MalformedMessage(format!("probe kind `{}` is unknown", probe.kind)))?,
+        state: probe
+            .state()
+            .ok_or_else(|| MalformedMessage(format!("probe state `{}` is unknown", probe.state)))?,
         name: probe.name,
-        detail: probe.detail,
+        error: Some(probe.detail).filter(|detail| !detail.is_empty()),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_kind_of_an_obstacle_decides_and_not_its_text() {
+        for original in
+            [None, Some(Obstacle::Unchecked("a".to_owned())), Some(Obstacle::Blocked("a".to_owned()))]
+        {
+            assert_eq!(obstacle(obstacle_to_pb(original.as_ref()).into(), "a".to_owned()), original);
+        }
+        let blocked = Some(Obstacle::Blocked("a".to_owned()));
+        assert_eq!(obstacle(99, "a".to_owned()), blocked, "an unknown kind is not healthy");
+        assert_eq!((obstacle(0, "a".to_owned()), obstacle(0, String::new())), (blocked, None));
+    }
+
+    #[test]
+    fn a_failure_means_the_same_with_and_without_its_kind() {
+        for (original, detail) in [
+            (None, ""),
+            (Some(TargetFailure::Refused), "connection refused"),
+            (Some(TargetFailure::WrongRole("it is a replica".to_owned())), "it is a replica"),
+            (Some(TargetFailure::Other("status 500".to_owned())), "status 500"),
+        ] {
+            for kind in [failure_to_pb(original.as_ref()).into(), 0] {
+                assert_eq!(failure(kind, detail.to_owned()), original);
+            }
+        }
+    }
 
     #[test]
     fn node_load_round_trips_through_protobuf() {

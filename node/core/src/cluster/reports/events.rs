@@ -117,8 +117,9 @@ fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Opti
         let previous = before.targets.iter().find(|previous| previous.target == target.target);
         if previous.is_some_and(|previous| previous.available != target.available) {
             let (name, available, all) = (&target.target, target.available, target.endpoints);
-            let is_degraded = available < all && !target.detail.is_empty();
-            let suffix = if is_degraded { format!(": {}", target.detail) } else { String::new() };
+
+            let suffix =
+                if target.has_failed_endpoint() { format!(": {}", target.detail()) } else { String::new() };
             messages.push(format!("target {name}: {available} of {all} endpoints available{suffix}"));
         }
     }
@@ -151,16 +152,12 @@ mod tests {
             name: "alive".to_owned(),
             kind: ProbeKind::Liveness,
             state,
-            detail: if state == ProbeState::Failing {
-                "HTTP 500, expected 200".to_owned()
-            } else {
-                String::new()
-            },
+            error: (state == ProbeState::Failing).then(|| "HTTP 500, expected 200".to_owned()),
         };
         let report = GenerationReport {
             readiness: Readiness::Serving,
             percent: 100,
-            detail: String::new(),
+            obstacle: None,
             warnings: Vec::new(),
             digest: [0; 32],
             in_use: 0,
@@ -186,7 +183,7 @@ mod tests {
             terminating: 0,
             addresses: Vec::new(),
             failing_since_ms: 0,
-            detail: detail.to_owned(),
+            failure: crate::testing::failure(detail),
         };
         let passing = report(ProbeState::Passing, 0);
         let of = |(key, report): (&Key, &Arc<GenerationReport>)| {

@@ -1,6 +1,7 @@
 //! The node's metrics (the proxy has its own table), with their labels and descriptions. `docs/metrics.md` is generated
 //! from both tables.
 
+use flotilla_api::state::{AppHealthState, DomainState, FleetState, LimitKind, NodeHealthState};
 use flotilla_proxy::metrics::families::{self as proxy, ANY, Family, counter, gauge, histogram};
 use flotilla_spec::MetricsDetail;
 
@@ -13,7 +14,7 @@ type Label = (&'static str, &'static [&'static str]);
 
 const APP: Label = ("app", ANY);
 const BALANCER: Label = ("balancer", ANY);
-const LIMIT_KIND: Label = ("kind", &["rate", "max_in_flight", "target_hard", "max_connections_per_ip"]);
+const LIMIT_KIND: Label = ("kind", LimitKind::NAMES);
 const LIMIT_NAME: Label = ("name", ANY);
 const RUNTIME: Label = ("runtime", &["traffic", "control"]);
 
@@ -30,7 +31,7 @@ const FAMILIES: &[(&str, &[Family])] = &[
             gauge("flotilla_apps", &[], "Apps in the fleet"),
             gauge(
                 health::FLEET,
-                &[("state", &health::FLEET_STATES)],
+                &[("state", FleetState::NAMES)],
                 "On the leader: 1 for the state of the fleet that `flotilla status` shows",
             ),
             gauge(
@@ -38,8 +39,8 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 &[("kind", ANY), ("severity", &["critical", "warning", "info"])],
                 "On the leader: the problems that `flotilla status` lists, one for each cause",
             ),
-            gauge(health::NODES, &[("state", &health::NODE_STATES)], "On the leader: nodes by health"),
-            gauge(health::APPS, &[("state", &health::APP_STATES)], "On the leader: apps by health"),
+            gauge(health::NODES, &[("state", NodeHealthState::NAMES)], "On the leader: nodes by health"),
+            gauge(health::APPS, &[("state", AppHealthState::NAMES)], "On the leader: apps by health"),
             gauge(
                 "flotilla_apps_suspended",
                 &[("state", &["paused", "maintenance"])],
@@ -83,7 +84,7 @@ const FAMILIES: &[(&str, &[Family])] = &[
             ),
             gauge(
                 health::DOMAINS,
-                &[("state", &health::DOMAIN_STATES)],
+                &[("state", DomainState::NAMES)],
                 "On the leader: customer domains by state",
             ),
             counter(

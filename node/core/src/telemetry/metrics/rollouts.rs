@@ -67,8 +67,17 @@ fn phase(rollout: &Rollout) -> Option<&'static str> {
 /// committed.
 pub struct RolloutOutcome {
     app: AppName,
-    result: &'static str,
+    result: RolloutResult,
     duration: Duration,
+}
+
+#[derive(Clone, Copy)]
+enum RolloutResult {
+    Completed,
+    RolledBack,
+    Failed,
+    Paused,
+    Superseded,
 }
 
 impl RolloutOutcome {
@@ -76,16 +85,16 @@ impl RolloutOutcome {
         let Change::Coordinate { transition, .. } = change else { return None };
         let rollout = |app: &AppName, generation| fleet.rollouts.get(&(app.clone(), generation));
         let (app, generation, result) = match transition {
-            Transition::Complete { app, generation } => (app, generation, "completed"),
+            Transition::Complete { app, generation } => (app, generation, RolloutResult::Completed),
             // A rollback to a previous generation does not end the rollout: it continues in reverse.
             Transition::RollBack { app, generation, .. } if rollout(app, *generation)?.from.is_none() => {
-                (app, generation, "failed")
+                (app, generation, RolloutResult::Failed)
             }
             Transition::RolledBack { app, generation, missing } if missing.is_empty() => {
-                (app, generation, "rolled_back")
+                (app, generation, RolloutResult::RolledBack)
             }
-            Transition::RolledBack { app, generation, .. } => (app, generation, "failed"),
-            Transition::Pause { app, generation, .. } => (app, generation, "paused"),
+            Transition::RolledBack { app, generation, .. } => (app, generation, RolloutResult::Failed),
+            Transition::Pause { app, generation, .. } => (app, generation, RolloutResult::Paused),
             Transition::Advance { .. }
             | Transition::RollBack { .. }
             | Transition::Assign { .. }
@@ -108,8 +117,11 @@ impl RolloutOutcome {
     pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
         let unfinished = change.superseded_apps().into_iter().filter_map(|app| {
             let (generation, rollout) = fleet.newest_rollout(app)?;
-            let outcome =
-                Self { app: app.clone(), result: "superseded", duration: now.since(rollout.started) };
+            let outcome = Self {
+                app: app.clone(),
+                result: RolloutResult::Superseded,
+                duration: now.since(rollout.started),
+            };
             (!rollout.state.is_finished()).then_some(SupersededRollout { generation, outcome })
         });
         unfinished.collect()
@@ -117,8 +129,15 @@ impl RolloutOutcome {
 
     pub fn record(self) {
         let app = self.app.to_string();
-        counter!("flotilla_rollouts_total", "app" => app.clone(), "result" => self.result).increment(1);
-        if !matches!(self.result, "paused" | "superseded") {
+        let result = match self.result {
+            RolloutResult::Completed => "completed",
+            RolloutResult::RolledBack => "rolled_back",
+            RolloutResult::Failed => "failed",
+            RolloutResult::Paused => "paused",
+            RolloutResult::Superseded => "superseded",
+        };
+        counter!("flotilla_rollouts_total", "app" => app.clone(), "result" => result).increment(1);
+        if !matches!(self.result, RolloutResult::Paused | RolloutResult::Superseded) {
             histogram!(DURATION, "app" => app).record(self.duration.as_secs_f64());
         }
     }

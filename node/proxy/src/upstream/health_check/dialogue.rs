@@ -7,7 +7,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{Probe, Stage, TlsParams, describe_io_error, protocols, tls_handshake, tls_params};
+use super::{CheckError, Probe, Stage, TlsParams, io_error, protocols, tls_handshake, tls_params};
 use crate::{filesystem::SecretValue, upstream::lineage::Lineage};
 
 /// A check fails when the server has sent more.
@@ -28,7 +28,7 @@ pub(super) async fn run(
     probe: &Probe,
     stream: TcpStream,
     stage: &mut Stage,
-) -> Result<Option<Lineage>, String> {
+) -> Result<Option<Lineage>, CheckError> {
     let check = &probe.check;
     // Steps that only send must not wait for each other's ACK. A Unix socket has no such option.
     let _unsupported = stream.set_nodelay(true);
@@ -49,7 +49,7 @@ pub(super) async fn run(
             protocols::redis(&mut connection, check).await.map(|found| lineage = found)
         }
         Some(CheckProtocol::Smtp) => protocols::smtp(&mut connection).await,
-        Some(other) => Err(format!("no check for {}", other.name())),
+        Some(other) => Err(format!("no check for {}", other.name()).into()),
     };
     connection.close();
     result.map(|()| lineage)
@@ -60,7 +60,7 @@ async fn run_steps(
     connection: &mut Connection,
     steps: &[CheckStep],
     stage: &mut Stage,
-) -> Result<(), String> {
+) -> Result<(), CheckError> {
     for (number, CheckStep { send, send_hex, expect, expect_regex, expect_hex, .. }) in (1..).zip(steps) {
         *stage = Stage::Step(number);
         if let Some(bytes) = send.as_deref().map(text_or_secret).or_else(|| send_hex.as_deref().map(from_hex))
@@ -80,19 +80,19 @@ async fn run_steps(
     Ok(())
 }
 
-pub(super) fn text_or_secret(value: &str) -> Result<Vec<u8>, String> {
+pub(super) fn text_or_secret(value: &str) -> Result<Vec<u8>, CheckError> {
     match SecretValue::is_reference(value) {
         true => Ok(SecretValue::resolve(value)?.with(<[u8]>::to_vec)),
         false => Ok(value.into()),
     }
 }
 
-fn from_hex(text: &str) -> Result<Vec<u8>, String> {
-    hex::decode(String::from_iter(text.split_ascii_whitespace())).map_err(|error| error.to_string())
+fn from_hex(text: &str) -> Result<Vec<u8>, CheckError> {
+    hex::decode(String::from_iter(text.split_ascii_whitespace())).map_err(|error| error.to_string().into())
 }
 
 impl Connection {
-    pub(super) async fn start_tls(&mut self, tls: TlsParams) -> Result<(), String> {
+    pub(super) async fn start_tls(&mut self, tls: TlsParams) -> Result<(), CheckError> {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         self.stream = Box::new(tls_handshake(tls, plain).await?);
         // What came before the handshake must not count as authenticated (CVE-2021-23222).
@@ -104,24 +104,24 @@ impl Connection {
         self.received_bytes > 0
     }
 
-    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.stream.write_all(bytes).await.map_err(|error| describe_io_error(&error))?;
-        self.stream.flush().await.map_err(|error| describe_io_error(&error))
+    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), CheckError> {
+        self.stream.write_all(bytes).await.map_err(|error| io_error(&error))?;
+        self.stream.flush().await.map_err(|error| io_error(&error))
     }
 
-    pub(super) async fn take(&mut self, count: usize) -> Result<Vec<u8>, String> {
+    pub(super) async fn take(&mut self, count: usize) -> Result<Vec<u8>, CheckError> {
         if count > RECEIVED_BYTES_MAX {
-            return Err(protocols::INVALID.to_owned());
+            return Err(protocols::INVALID.into());
         }
         self.take_until(|received| (received.len() >= count).then_some(count)).await
     }
 
-    pub(super) async fn take_through(&mut self, end: &[u8]) -> Result<Vec<u8>, String> {
+    pub(super) async fn take_through(&mut self, end: &[u8]) -> Result<Vec<u8>, CheckError> {
         self.take_until(|received| Some(memchr::memmem::find(received, end)? + end.len())).await
     }
 
     /// Receives until `find_end` returns how many bytes to take.
-    async fn take_until(&mut self, find_end: impl Fn(&[u8]) -> Option<usize>) -> Result<Vec<u8>, String> {
+    async fn take_until(&mut self, find_end: impl Fn(&[u8]) -> Option<usize>) -> Result<Vec<u8>, CheckError> {
         loop {
             match find_end(&self.buffer) {
                 Some(end) => return Ok(self.buffer.drain(..end).collect()),
@@ -130,13 +130,13 @@ impl Connection {
         }
     }
 
-    async fn receive(&mut self) -> Result<(), String> {
+    async fn receive(&mut self) -> Result<(), CheckError> {
         if self.received_bytes >= RECEIVED_BYTES_MAX {
-            return Err("the expected response is not in the first 64 KiB".to_owned());
+            return Err("the expected response is not in the first 64 KiB".into());
         }
         self.buffer.reserve(4096);
-        match self.stream.read_buf(&mut self.buffer).await.map_err(|error| describe_io_error(&error))? {
-            0 => return Err("connection closed without the expected response".to_owned()),
+        match self.stream.read_buf(&mut self.buffer).await.map_err(|error| io_error(&error))? {
+            0 => return Err("connection closed without the expected response".into()),
             count => self.received_bytes += count,
         }
         Ok(())

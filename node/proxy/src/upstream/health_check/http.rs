@@ -13,7 +13,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::describe_io_error;
+use super::{CheckError, io_error};
 use crate::filesystem::SecretValue;
 
 const USER_AGENT: &str = "flotilla-check";
@@ -38,20 +38,20 @@ impl HttpCheck<'_> {
     pub(super) async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), CheckError> {
         let request = self.request()?;
         // A response that the proxy accepts for traffic must not fail the check.
         let mut client = http1::Builder::new();
         client.max_headers(flotilla_http::head::response::HEADERS_MAX);
         let (mut sender, connection) =
-            client.handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
+            client.handshake(TokioIo::new(stream)).await.map_err(|err| http_error(&err))?;
         // Queued before the connection is polled, which would reject a response that arrives without a pending request.
         let response = sender.send_request(request);
         let mut result = pin!(async {
-            let response = response.await.map_err(|err| describe_http_error(&err))?;
+            let response = response.await.map_err(|err| http_error(&err))?;
             let status = response.status().as_u16();
             if !self.statuses.iter().any(|&(low, high)| (low..=high).contains(&status)) {
-                return Err(format!("status {status}"));
+                return Err(format!("status {status}").into());
             }
             self.find_text(response.into_body()).await
         });
@@ -63,7 +63,7 @@ impl HttpCheck<'_> {
         }
     }
 
-    fn request(&self) -> Result<Request<Empty<Bytes>>, String> {
+    fn request(&self) -> Result<Request<Empty<Bytes>>, CheckError> {
         let Self { method, path, host, .. } = *self;
         let mut request = Request::builder()
             .method(method)
@@ -83,33 +83,33 @@ impl HttpCheck<'_> {
                 false => HeaderValue::from_str(value),
             };
             let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value) else {
-                return Err(format!("invalid header `{name}` in the check"));
+                return Err(format!("invalid header `{name}` in the check").into());
             };
             request.headers_mut().insert(name, value);
         }
         Ok(request)
     }
 
-    async fn find_text(&self, mut body: Incoming) -> Result<(), String> {
+    async fn find_text(&self, mut body: Incoming) -> Result<(), CheckError> {
         let mut received = Vec::new();
         while memchr::memmem::find(&received, self.body.as_bytes()).is_none() {
             let frame = if received.len() < BODY_BYTES_MAX { body.frame().await } else { None };
             let frame = frame.ok_or("the response body does not contain the expected text")?;
-            received.extend(frame.map_err(|err| describe_http_error(&err))?.into_data().unwrap_or_default());
+            received.extend(frame.map_err(|err| http_error(&err))?.into_data().unwrap_or_default());
         }
         Ok(())
     }
 }
 
-fn describe_http_error(err: &hyper::Error) -> String {
+fn http_error(err: &hyper::Error) -> CheckError {
     if err.is_parse() {
-        return "invalid HTTP/1.1 response".to_owned();
+        return "invalid HTTP/1.1 response".into();
     }
     if err.is_incomplete_message() || err.is_canceled() {
-        return "connection closed without a response".to_owned();
+        return "connection closed without a response".into();
     }
     match err.source().and_then(|source| source.downcast_ref::<io::Error>()) {
-        Some(err) => describe_io_error(err),
-        None => err.to_string(),
+        Some(err) => io_error(err),
+        None => err.to_string().into(),
     }
 }

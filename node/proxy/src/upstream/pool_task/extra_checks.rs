@@ -171,7 +171,7 @@ impl PoolTask {
         }
         let is_usable = self.endpoints.get(&request.address).is_some_and(EndpointState::is_usable);
         let recovering = || "it passes its check, but is still down or ejected".to_owned();
-        let result = result.map_err(|error| error.reason);
+        let result = result.map_err(|error| error.reason.to_string());
         drop(request.reply.send(result.and_then(|_| is_usable.then_some(()).ok_or_else(recovering))));
         has_changed
     }

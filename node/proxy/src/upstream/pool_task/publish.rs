@@ -18,8 +18,7 @@ use crate::{
     model::Dependency,
     net::address::Address,
     upstream::{
-        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, NamedAddress, REQUESTS_AND_CHECK_FAIL, Rank,
-        TargetStatus, Upstream,
+        Endpoint, EndpointError, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
         select::{self, Candidate, Selection},
     },
 };
@@ -225,11 +224,10 @@ impl PoolTask {
                 address: address.address.clone(),
                 available: health.available().filter(|_| !is_starting && !health.is_presumed()),
                 last_error: match (is_circuit_open, health.last_error().filter(|_| !health.is_presumed())) {
-                    (true, Some(_)) => Some(REQUESTS_AND_CHECK_FAIL),
-                    (true, None) => Some(CIRCUIT_OPEN),
-                    (false, error) => error,
-                }
-                .map(str::to_owned),
+                    (true, Some(_)) => Some(EndpointError::RequestsAndCheckFail),
+                    (true, None) => Some(EndpointError::CircuitOpen),
+                    (false, error) => error.cloned(),
+                },
                 ejected: ejection.is_ejected() && !is_starting,
                 is_terminating,
             }

@@ -12,7 +12,7 @@ import { capitalize, formatDuration, formatList, formatTime, sortBy } from "./fo
 import { problemCard } from "./health.js";
 import { limitsSection } from "./limits.js";
 import { isActive, rolloutCard } from "./rollouts.js";
-import { appHealth, appMessage, isReporting, isStale, poll, state } from "./state.js";
+import { appHealth, isReporting, isStale, poll, state } from "./state.js";
 import { poolsSection } from "./targets.js";
 
 const BANS_SHOWN = 10;
@@ -94,7 +94,7 @@ function nodeTable({ app, nodes, history }, healthByNode) {
     const health = healthByNode.find(({ node }) => node === name);
     const assigned = nodes.filter(({ node }) => node === name);
     const version = ({ generation, readiness }) => `${versions[generation] ?? "earlier"} (${state.isDisconnected || !isReporting(name) ? "unknown" : readiness})`;
-    const reason = health?.reason && appMessage(app.name, health.reason, versions);
+    const reason = health?.reason;
     const ports = [...new Set(assigned.flatMap((entry) => entry.ports))];
     return { key: name, cells: [nodeLink(name), status(health?.state ?? "unknown", reason), lines(assigned.map(version)), ports.join(", ")] };
   };

@@ -4,7 +4,7 @@ import { hasRole, rollBack } from "./actions.js";
 import { button, detail, empty, href, section, select, status, table } from "./components.js";
 import { h } from "./dom.js";
 import { formatTime } from "./format.js";
-import { appMessage, render } from "./state.js";
+import { render } from "./state.js";
 import { diffLines, specLines } from "./toml.js";
 
 /** Number of unchanged lines that are shown around a change. */
@@ -51,7 +51,6 @@ export function versionsTab({ app: name, params }) {
   };
   return ({ app, history }) => {
     const entries = newestFirst(history);
-    const versions = Object.fromEntries(entries.map(({ generation, version }) => [generation, version]));
     const to = selected(entries, params, "to", entries[0]);
     // A version that never took effect is not what `to` replaced.
     const earlier = entries.slice(entries.indexOf(to) + 1);
@@ -66,7 +65,7 @@ export function versionsTab({ app: name, params }) {
         h("a", { href: `${href("apps", name, "spec")}?version=${version}` }, "Spec"),
         canRollBack && button("Roll back", () => rollBack(name, version, app.version), `Roll back to version ${version}`));
       const title = [h("strong", null, `Version ${version}`), version === app.servingVersion && h("span.badge", null, "serving")];
-      return { key: version, cells: [title, formatTime(timeMs), appMessage(name, cause, versions), status(outcome), actions] };
+      return { key: version, cells: [title, formatTime(timeMs), cause, status(outcome), actions] };
     };
     return [
       entries.length > 1 && section("Changes", diff(from, to), [picker("from", "Compare from", from), detail("→"), picker("to", "Compare to", to)]),

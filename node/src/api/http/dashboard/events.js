@@ -5,7 +5,7 @@ import { appLink, nodeLink, pageHeading, section, select } from "./components.js
 import { h } from "./dom.js";
 import { formatLatency, formatTime } from "./format.js";
 import { List } from "./list.js";
-import { appMessage, render, state } from "./state.js";
+import { render, state } from "./state.js";
 
 /** Maximum number of requests kept. The oldest are dropped first. */
 const REQUESTS_MAX = 300;
@@ -14,7 +14,7 @@ const SINCE_MS = 300_000;
 const STATUS_CLASSES = [["", "Any status"], ...[2, 3, 4, 5].map((digit) => [digit, `${digit}xx`])];
 
 /** Patterns of event messages that are highlighted as errors and as warnings. */
-const ERROR_EVENTS = /^node \S+ is down|^generation \d+ failed|has no available target|does not answer/;
+const ERROR_EVENTS = /^node \S+ is down|^version \d+ failed|has no available target|does not answer/;
 const WARNING_EVENTS = / paused: |^rolled back|is rolling back|stops where it stands|ejected|superseded|refused/;
 
 function feed(entries) {
@@ -26,8 +26,8 @@ function feed(entries) {
 }
 
 function eventEntry(event) {
-  const { app, message, versions } = event;
-  return { ...event, text: appMessage(app, message, versions), tone: ERROR_EVENTS.test(message) ? "bad" : WARNING_EVENTS.test(message) && "warning" };
+  const { message } = event;
+  return { ...event, text: message, tone: ERROR_EVENTS.test(message) ? "bad" : WARNING_EVENTS.test(message) && "warning" };
 }
 
 export const eventList = (events) => feed(events.map(eventEntry));

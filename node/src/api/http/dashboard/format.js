@@ -43,11 +43,3 @@ const formatDayAndMinute = timeFormat({ day: "numeric", month: "short", hour: "2
 
 /** Formats the time of day, with the date unless it is today. */
 export const formatTime = (ms) => (new Date(ms).toDateString() === new Date().toDateString() ? formatSecond(ms) : formatDayAndMinute(ms));
-
-/** Replaces the generation numbers in a node's message with versions. `versions` maps the former to the latter. */
-export function withVersions(message, versions) {
-  const name = (generation) => (versions[generation] ? `version ${versions[generation]}` : "an earlier version");
-  // A stored event compares error rates as `; with generation 5 0.9 % of 1000`, where two numbers would touch.
-  const separated = message.replace(/; with generation \d+(?= [\d.]+ % of )/g, "$&:");
-  return separated.replace(/\bgeneration (\d+)/g, (_, generation) => name(generation)).replace(/(?<=is rolling back to )\d+/, name);
-}

@@ -5,7 +5,7 @@ import { appLink, button, href, nodeLink, pageHeading, section, status, table, w
 import { h } from "./dom.js";
 import { capitalize, formatDuration, formatTime, sortBy } from "./format.js";
 import { List } from "./list.js";
-import { appMessage, state } from "./state.js";
+import { state } from "./state.js";
 
 const PHASES = ["Prepare", "Shift traffic", "Monitor", "Done"];
 
@@ -36,7 +36,7 @@ function versionLink({ app, fromVersion, toVersion }, prefix = "") {
 
 function finishedRow(rollout) {
   const { app, reason, startedMs, progressedMs } = rollout;
-  return { key: app, cells: [appLink(app), versionLink(rollout), status(rollout.state, appMessage(app, reason)), formatTime(startedMs), formatDuration(progressedMs - startedMs)] };
+  return { key: app, cells: [appLink(app), versionLink(rollout), status(rollout.state, reason), formatTime(startedMs), formatDuration(progressedMs - startedMs)] };
 }
 
 export function rolloutCard(rollout) {
@@ -51,13 +51,13 @@ export function rolloutCard(rollout) {
   const stepRow = (step) => {
     const note = waiting.find((text) => text.startsWith(prefixOf(step)))?.slice(prefixOf(step).length) ?? step.detail;
     // The row already shows the step.
-    return nodeProgress(rollout, step, appMessage(app, note).replace(/^version \d+ (ready|at \d+ %), /, ""));
+    return nodeProgress(rollout, step, note.replace(/^version \d+ (ready|at \d+ %), /, ""));
   };
   const labels = h("li.phases", { "aria-hidden": "true" }, h("span"), h("div.track", null, PHASES.map((phase) => h("span", null, phase))));
   return h("article.card.rollout", { "data-key": app, "data-rollout": app },
     h("header", null, appLink(app), versionLink(rollout, "version "), status(state.isDisconnected ? "unknown" : stateText(rollout)), h("div.actions", null, actions.map(actionButton))),
     h("p.hint", null, `${capitalize(strategy.replaceAll("->", "→"))}. Started ${formatTime(rollout.startedMs)}.`),
-    general.map((text) => h("p", null, withCode(appMessage(app, text)))),
+    general.map((text) => h("p", null, withCode(text))),
     steps.length > 0 && h("ol", null, labels, sortBy(steps, "node").map(stepRow)));
 }
 

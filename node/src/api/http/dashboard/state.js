@@ -1,7 +1,7 @@
 // The state of the fleet as the node reports it, shared by all pages. Health is never derived here, only looked up.
 
 import { ApiError, request } from "./api.js";
-import { sortBy, withVersions } from "./format.js";
+import { sortBy } from "./format.js";
 import { Traffic } from "./traffic.js";
 
 /** Maximum number of events kept. The oldest are dropped first. */
@@ -51,14 +51,6 @@ export const nodeHealth = (name) => state.health?.nodes.find((node) => node.name
 export const isReporting = (name) => !["down", "stopped", "unknown"].includes(nodeHealth(name).state);
 /** The current time by the cluster's clock, which may differ from the browser's. */
 export const nowMs = () => state.cluster?.nowMs || Date.now();
-
-/** Returns a node's message about `app` with versions in place of generation numbers. `versions` adds known pairs. */
-export function appMessage(app, message, versions = {}) {
-  const { wanted, version, serving, servingVersion } = state.apps?.get(app) ?? {};
-  const { from, fromVersion, to, toVersion } = state.rollouts?.get(app) ?? {};
-  const known = { [wanted]: version, [serving]: servingVersion, [from]: fromVersion, [to]: toVersion, ...versions };
-  return app ? withVersions(message, known) : message;
-}
 
 let renderer = () => {};
 let isRenderScheduled = false;
