@@ -193,10 +193,10 @@ impl Ledger {
         if let Some(interval) = interval(settings).filter(|_| is_refunded) {
             budget.full_at = Timestamp(budget.full_at.0.saturating_sub(interval));
         }
-        let Some(Failure { cause, message, retry_after }) = failure else { return };
+        let Some(Failure { cause, message, detail, retry_after }) = failure else { return };
         let (scope, default) = match cause {
             Cause::RateLimited if !matches!(attempt, Attempt::NoAccount(_)) => {
-                (limited_scope(message, host, ticket), PAUSE_WITHOUT_RETRY_AFTER)
+                (limited_scope(detail, host, ticket), PAUSE_WITHOUT_RETRY_AFTER)
             }
             Cause::Temporary if has_other => (PauseScope::Everything, OUTAGE_PAUSE_WITH_FALLBACK),
             Cause::Temporary if has_backoff || retry_after.is_some() => {
@@ -329,10 +329,9 @@ fn admit(
 }
 
 /// ACME has no field for what a rate limit applies to, but CAs name the domain in the text.
-fn limited_scope(message: &str, host: &str, ticket: Ticket) -> PauseScope {
+fn limited_scope(detail: &str, host: &str, ticket: Ticket) -> PauseScope {
     let is_separator = |character: char| !character.is_ascii_alphanumeric() && !"-.*".contains(character);
-    // The text begins with the URL of the CA.
-    let detail = message.split_once(" returned ").map_or(message, |(_, detail)| detail).to_ascii_lowercase();
+    let detail = detail.to_ascii_lowercase();
     let words = Vec::from_iter(detail.split(is_separator).map(|word| word.trim_end_matches('.')));
     let parents = host.match_indices('.').map(|(dot, _)| &host[dot + 1..]).filter(|name| name.contains('.'));
     match [host].into_iter().chain(parents).find(|name| words.contains(name)) {

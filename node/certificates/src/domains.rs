@@ -5,6 +5,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Mutex, time::Duration};
 
+use flotilla_api::state::DomainState;
 use flotilla_node_core::security::app_certificates::{is_foreign, origin_of};
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Dns, Domain, DomainCertificate, Fleet, Origin, Timestamp};
@@ -30,14 +31,6 @@ pub struct Policy {
     targets: Vec<DnsTarget>,
     /// Whether a rollout is about to change `origin`.
     is_changing: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    WaitingForDns,
-    Ordering,
-    Active,
-    Failing,
 }
 
 /// What only the leader knows.
@@ -105,28 +98,15 @@ impl Policy {
     }
 }
 
-impl State {
-    pub const ALL: [Self; 4] = [Self::Active, Self::Ordering, Self::WaitingForDns, Self::Failing];
-
-    /// `now` is the wall-clock time.
-    pub fn of(domain: &Domain, policy: Option<&Policy>, now: Timestamp) -> Self {
-        let Some(policy) = policy else { return Self::Failing };
-        let is_valid = policy.certificate(domain).is_some_and(|certificate| now < certificate.not_after);
-        match domain.dns {
-            Dns::Unchecked | Dns::Differs { .. } if policy.requires_dns(domain) => Self::WaitingForDns,
-            _ if is_valid || policy.origin.is_none() => Self::Active,
-            _ if problem_of(domain).is_some() => Self::Failing,
-            Dns::Unchecked | Dns::Matches | Dns::Differs { .. } => Self::Ordering,
-        }
-    }
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::WaitingForDns => "waiting_for_dns",
-            Self::Ordering => "ordering",
-            Self::Active => "active",
-            Self::Failing => "failing",
-        }
+/// `now` is the wall-clock time.
+fn state_of(domain: &Domain, policy: Option<&Policy>, now: Timestamp) -> DomainState {
+    let Some(policy) = policy else { return DomainState::Failing };
+    let is_valid = policy.certificate(domain).is_some_and(|certificate| now < certificate.not_after);
+    match domain.dns {
+        Dns::Unchecked | Dns::Differs { .. } if policy.requires_dns(domain) => DomainState::WaitingForDns,
+        _ if is_valid || policy.origin.is_none() => DomainState::Active,
+        _ if problem_of(domain).is_some() => DomainState::Failing,
+        Dns::Unchecked | Dns::Matches | Dns::Differs { .. } => DomainState::Ordering,
     }
 }
 

@@ -10,6 +10,8 @@ use super::http::HttpError;
 pub(crate) struct Failure {
     pub(crate) cause: Cause,
     pub(crate) message: String,
+    /// The CA's own explanation of an HTTP error.
+    pub(crate) detail: String,
     /// How long the CA requires the client to wait before the next request for this host (`Retry-After`).
     pub(crate) retry_after: Option<Duration>,
 }
@@ -32,8 +34,8 @@ pub(crate) enum Cause {
 }
 
 impl Failure {
-    pub(super) fn new(cause: Cause, message: impl Into<String>) -> Self {
-        Self { cause, message: message.into(), retry_after: None }
+    pub(crate) fn new(cause: Cause, message: impl Into<String>) -> Self {
+        Self { cause, message: message.into(), detail: String::new(), retry_after: None }
     }
 
     pub(super) fn temporary(message: impl Into<String>) -> Self {
@@ -98,7 +100,8 @@ impl From<HttpError> for Failure {
             // The response came from an intermediary, not from the CA.
             (None, _) => Cause::Temporary,
         };
-        Self { cause, message: error.to_string(), retry_after: error.retry_after }
+        let detail = error.problem.as_ref().map_or_else(|| error.excerpt.clone(), detail);
+        Self { cause, message: error.to_string(), detail, retry_after: error.retry_after }
     }
 }
 

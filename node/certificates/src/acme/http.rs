@@ -45,7 +45,7 @@ pub(super) struct HttpError {
     pub(super) retry_after: Option<Duration>,
     pub(super) problem: Option<Problem>,
     /// The beginning of the ACME server's error response body, without HTML markup.
-    excerpt: String,
+    pub(super) excerpt: String,
 }
 
 impl HttpClient for HttpsTransport {

@@ -31,7 +31,7 @@ impl AcmeClient {
         let (window, delay) =
             match self.request_window(chain, directory_of(&fleet, chain).unwrap_or_default()).await {
                 Ok((window, delay)) => (Some(window), delay),
-                Err(Failure { cause, message, retry_after }) => {
+                Err(Failure { cause, message, retry_after, .. }) => {
                     debug!(certificate = name, error = message, "no renewal information");
                     let delay =
                         if cause == Cause::Temporary { POLL_AFTER_TEMPORARY_ERROR } else { POLL_AFTER_ERROR };

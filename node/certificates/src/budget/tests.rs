@@ -23,7 +23,12 @@ fn refuse(ledger: &mut Ledger, host: &str, cause: Cause, detail: &str, seconds: 
     let message = format!(
         "https://acme.customer.test/new-order returned 429 Too Many Requests: {detail} (rateLimited)"
     );
-    let failure = Failure { cause, message, retry_after: Some(Duration::from_secs(seconds)) };
+    let failure = Failure {
+        cause,
+        message,
+        detail: detail.to_owned(),
+        retry_after: Some(Duration::from_secs(seconds)),
+    };
     ledger.settle(ticket, host, &Attempt::Refused(failure), true, Timestamp(0));
 }
 
@@ -116,8 +121,7 @@ fn the_fallback_gets_what_the_first_ca_cannot_take() {
 #[test]
 fn a_ca_that_fails_after_creating_an_order_loses_it_and_the_next_to_the_fallback() {
     let (mut ledger, now) = (ledger("fallback.directory = 'https://two.example/dir'"), Timestamp(0));
-    let failure =
-        Failure { cause: Cause::Temporary, message: "finalize returned 500".to_owned(), retry_after: None };
+    let failure = Failure::new(Cause::Temporary, "finalize returned 500");
     let ends = |problem: &str| {
         let order = flotilla_raft_store::Order { problem: problem.to_owned(), ..Default::default() };
         crate::plan::retry_open(&failure, &order, true, now).ends_order
@@ -163,8 +167,12 @@ fn a_retry_after_keeps_a_host_only_from_the_ca_that_sent_it() {
             let mut ledger = ledger("fallback.directory = 'https://two.example/dir'");
             let request = OrderRequest { failures, ..first("a.test") };
             let ticket = ledger.take(request, now).unwrap();
-            let failure =
-                Failure { cause, message: String::new(), retry_after: Some(Duration::from_secs(86_400)) };
+            let failure = Failure {
+                cause,
+                message: String::new(),
+                detail: String::new(),
+                retry_after: Some(Duration::from_secs(86_400)),
+            };
             let (retry, attempt) = match is_open {
                 true => (retry_open(&failure, &order, true, now), Attempt::Interrupted(failure)),
                 false => (
@@ -185,7 +193,8 @@ fn an_outage_with_retry_after_pauses_the_only_ca_for_all_hosts() {
     for attempt in [Attempt::Refused, Attempt::Interrupted] {
         let (mut ledger, retry_after) = (ledger(""), Some(Duration::from_secs(3600)));
         let ticket = ledger.take(first("a.test"), Timestamp(0)).unwrap();
-        let failure = Failure { cause: Cause::Temporary, message: String::new(), retry_after };
+        let failure =
+            Failure { cause: Cause::Temporary, message: String::new(), detail: String::new(), retry_after };
         ledger.settle(ticket, "a.test", &attempt(failure), false, Timestamp(0));
         assert_eq!(
             [HOUR - 1, HOUR].map(|at| ledger.take(first("b.test"), Timestamp(at)).is_ok()),

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_api::health::Severity;
+use flotilla_api::{health::Severity, state::DomainState};
 use flotilla_node_core::testing::app;
 use flotilla_raft_store::{
     Blob, Change, Command, DomainCertificate, DomainChange, Fleet, IssuanceChange, Issuer, IssuerChain,
@@ -16,9 +16,10 @@ use flotilla_raft_store::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    Policy, Progress, State,
+    Policy, Progress,
     dns::Finding,
     schedule::{Job, Schedule},
+    state_of,
     status::Survey,
 };
 use crate::{
@@ -150,13 +151,14 @@ impl World {
         let mut is_created = false;
         let full_at = self.full_at[ca].max(now) + self.interval;
         let failure = if self.is_down(authority) {
-            Failure { cause: Cause::Temporary, message: "connection refused".to_owned(), retry_after: None }
+            Failure::new(Cause::Temporary, "connection refused")
         } else if !is_exempt && full_at > now + 3 * HOUR {
             self.rate_limited += 1;
             let retry_after = Some(Duration::from_millis(full_at - now - 3 * HOUR));
             Failure {
                 cause: Cause::RateLimited,
                 message: "too many new orders from this account".to_owned(),
+                detail: String::new(),
                 retry_after,
             }
         } else {
@@ -166,7 +168,7 @@ impl World {
                 return Attempt::Ordered;
             }
             is_created = true;
-            Failure { cause: Cause::Rejected, message: "invalid response".to_owned(), retry_after: None }
+            Failure::new(Cause::Rejected, "invalid response")
         };
         let (order, one_of_two) =
             (domain.order.clone().unwrap_or_default(), self.scenario.has_fallback.then_some(authority));
@@ -228,9 +230,9 @@ impl World {
         }
     }
 
-    fn state(&self, host: &str) -> State {
+    fn state(&self, host: &str) -> DomainState {
         let domain = self.fleet.domains.get(host).unwrap();
-        State::of(domain, Policy::of(&self.fleet, &domain.app).as_ref(), Timestamp(self.now))
+        state_of(domain, Policy::of(&self.fleet, &domain.app).as_ref(), Timestamp(self.now))
     }
 }
 
@@ -257,7 +259,7 @@ fn run(scenario: Scenario) -> World {
             world.behind_cdn.extend(host);
         }
         if is_midnight && day == 2 {
-            assert_eq!(world.state("signup-1.test"), State::Active, "it waited behind the import");
+            assert_eq!(world.state("signup-1.test"), DomainState::Active, "it waited behind the import");
         }
         let (is_election, polls) = (random.random_ratio(1, 1_000), world.polls);
         if is_election {
@@ -274,9 +276,11 @@ fn run(scenario: Scenario) -> World {
     }
     for (host, domain) in world.fleet.domains.iter().filter(|(host, _)| !host.starts_with("signup")) {
         let expected = match &domain.certificate {
-            None if world.moved_away.contains(host) => State::WaitingForDns,
-            Some(it) if world.moved_away.contains(host) && it.not_after.0 <= world.now => State::Failing,
-            None | Some(_) => State::Active,
+            None if world.moved_away.contains(host) => DomainState::WaitingForDns,
+            Some(it) if world.moved_away.contains(host) && it.not_after.0 <= world.now => {
+                DomainState::Failing
+            }
+            None | Some(_) => DomainState::Active,
         };
         assert_eq!(world.state(host), expected, "{host}");
     }
@@ -318,7 +322,7 @@ fn after_a_change_of_ca_renewals_still_come_before_a_backlog() {
     let (mut schedule, mut ledger) = (Schedule::default(), Ledger::new(Default::default()));
     while world.now < LIFETIME + DAY {
         world.work(&mut schedule, &mut ledger);
-        assert_eq!(world.state("early.test"), State::Active, "day {}", world.now / DAY);
+        assert_eq!(world.state("early.test"), DomainState::Active, "day {}", world.now / DAY);
         world.now += HOUR;
     }
 }
@@ -331,10 +335,10 @@ fn a_domain_that_has_left_is_reported_and_costs_few_orders_until_it_returns() {
     world.moved_away.insert("left.test".into());
     let (mut schedule, mut ledger) = (Schedule::default(), Ledger::new(Default::default()));
     for (day, state, severity) in [
-        (28, State::Active, None),
-        (33, State::Active, Some(Severity::Warning)),
-        (42, State::Active, Some(Severity::Warning)),
-        (365, State::Failing, Some(Severity::Warning)),
+        (28, DomainState::Active, None),
+        (33, DomainState::Active, Some(Severity::Warning)),
+        (42, DomainState::Active, Some(Severity::Warning)),
+        (365, DomainState::Failing, Some(Severity::Warning)),
     ] {
         while world.now < day * DAY {
             world.work(&mut schedule, &mut ledger);
@@ -354,5 +358,5 @@ fn a_domain_that_has_left_is_reported_and_costs_few_orders_until_it_returns() {
         world.work(&mut schedule, &mut ledger);
         world.now += HOUR;
     }
-    assert_eq!(world.state("left.test"), State::Active);
+    assert_eq!(world.state("left.test"), DomainState::Active);
 }

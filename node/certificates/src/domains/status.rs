@@ -4,6 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
+    state::DomainState,
     v1::{self, HealthProblem},
 };
 use flotilla_proxy::certificate::CertificateInfo;
@@ -12,10 +13,11 @@ use flotilla_spec::{AppName, DnsTarget};
 
 use super::{
     super::budget::paused_name,
-    AskFaults, OrderQueue, Policy, Progress, State,
+    AskFaults, OrderQueue, Policy, Progress,
     dns::OWN_FAULT,
     problem_of,
     schedule::{next_dns_check, not_before, renewal_due},
+    state_of,
 };
 use crate::plan::ClockReadings;
 
@@ -54,9 +56,9 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns `None` if the caller may not see the domain.
-    pub fn state(&self, host: &str, domain: &Domain) -> Option<State> {
+    pub fn state(&self, host: &str, domain: &Domain) -> Option<DomainState> {
         let is_visible = self.policies.contains_key(&domain.app);
-        is_visible.then(|| State::of(domain, self.policy(host, domain).as_deref(), self.now.wall))
+        is_visible.then(|| state_of(domain, self.policy(host, domain).as_deref(), self.now.wall))
     }
 
     pub fn summary(&self) -> v1::DomainSummary {
@@ -68,10 +70,10 @@ impl<'a> Survey<'a> {
         };
         for state in self.visible().map(|(.., state)| state) {
             *match state {
-                State::WaitingForDns => &mut summary.waiting_for_dns,
-                State::Ordering => &mut summary.ordering,
-                State::Active => &mut summary.active,
-                State::Failing => &mut summary.failing,
+                DomainState::WaitingForDns => &mut summary.waiting_for_dns,
+                DomainState::Ordering => &mut summary.ordering,
+                DomainState::Active => &mut summary.active,
+                DomainState::Failing => &mut summary.failing,
             } += 1;
         }
         summary
@@ -83,15 +85,15 @@ impl<'a> Survey<'a> {
         let certificate = policy.and_then(|policy| policy.certificate(domain));
         let found = found_of(domain).filter(|found| !found.starts_with(OWN_FAULT)).unwrap_or_default();
         let paused = paused_name(&self.fleet.issuance.budgets, host, self.now.fleet);
-        let paused = paused.filter(|_| state == State::Ordering && !is_open(domain));
+        let paused = paused.filter(|_| state == DomainState::Ordering && !is_open(domain));
         let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
         let next_try = match (&domain.dns, certificate.zip(policy.and_then(|it| it.origin))) {
-            (Dns::Differs { since, .. }, _) if state == State::WaitingForDns => {
+            (Dns::Differs { since, .. }, _) if state == DomainState::WaitingForDns => {
                 Some(next_dns_check(*since, self.now.fleet))
             }
             _ if policy.is_some_and(|it| it.origin.is_none()) => None,
             _ if problem_of(domain).is_some() => Some(not_before(domain, self.now).max(self.now.fleet)),
-            (_, Some((certificate, origin))) if state == State::Active => {
+            (_, Some((certificate, origin))) if state == DomainState::Active => {
                 Some(renewal_due(host, origin, certificate, self.now))
             }
             _ => paused.map(|(_, until)| until),
@@ -100,7 +102,7 @@ impl<'a> Survey<'a> {
         Some(v1::Domain {
             host: host.to_owned(),
             app: domain.app.to_string(),
-            state: state.name().to_owned(),
+            state: state.into(),
             reason: match paused {
                 Some((name, _)) => format!("it waits for the CA's rate limit for {name}"),
                 None => self.reason(domain, policy, state, &records, found),
@@ -119,7 +121,7 @@ impl<'a> Survey<'a> {
     pub fn problems(&self) -> Vec<HealthProblem> {
         let mut tallies = BTreeMap::<_, Tally<'_>>::new();
         for (host, domain, state) in self.visible() {
-            let found = found_of(domain).filter(|_| state == State::WaitingForDns);
+            let found = found_of(domain).filter(|_| state == DomainState::WaitingForDns);
             let policy = self.policy(host, domain);
             let policy = policy.as_deref();
             let certificate = policy.and_then(|policy| policy.certificate(domain));
@@ -130,13 +132,15 @@ impl<'a> Survey<'a> {
                 _ if found.is_some_and(|it| it.starts_with(OWN_FAULT)) => {
                     (Severity::Warning, "that cannot be checked")
                 }
-                (Some(policy), _) if state == State::WaitingForDns || policy.origin.is_none() => continue,
+                (Some(policy), _) if state == DomainState::WaitingForDns || policy.origin.is_none() => {
+                    continue;
+                }
                 // Customers leave every day, which must wake nobody.
                 (_, Some(_)) if certificate.is_some() && found_of(domain).is_some() => {
                     (Severity::Warning, "whose renewal fails while DNS leads elsewhere")
                 }
                 _ if is_late => (Severity::Critical, "with a certificate that has expired or is about to"),
-                (_, Some(_)) if state == State::Active => (Severity::Warning, "whose renewal fails"),
+                (_, Some(_)) if state == DomainState::Active => (Severity::Warning, "whose renewal fails"),
                 (_, Some(_)) => (Severity::Info, "whose first order fails"),
                 (Some(_), None) => continue,
             };
@@ -179,7 +183,7 @@ impl<'a> Survey<'a> {
         Some(self.policies.get(&domain.app)?.as_ref()?.for_domain(self.fleet, host, domain, self.now.wall))
     }
 
-    fn visible(&self) -> impl Iterator<Item = (&'a str, &'a Domain, State)> {
+    fn visible(&self) -> impl Iterator<Item = (&'a str, &'a Domain, DomainState)> {
         let all = self.fleet.domains.iter().take_while(|_| !self.policies.is_empty());
         all.filter_map(|(host, domain)| Some((&**host, &**domain, self.state(host, domain)?)))
     }
@@ -188,7 +192,7 @@ impl<'a> Survey<'a> {
         &self,
         domain: &Domain,
         policy: Option<&Policy>,
-        state: State,
+        state: DomainState,
         records: &[v1::DnsRecord],
         found: &str,
     ) -> String {
@@ -201,22 +205,24 @@ impl<'a> Survey<'a> {
             false => format!("{problem}; in DNS, expected {expected}; found {found}"),
         };
         match (state, problem_of(domain)) {
-            (State::WaitingForDns, _) if found.is_empty() => format!("expected {expected}; not checked yet"),
-            (State::WaitingForDns, _) => format!("expected {expected}; found {found}"),
-            (State::Active, Some(problem)) if policy.origin.is_some() => {
+            (DomainState::WaitingForDns, _) if found.is_empty() => {
+                format!("expected {expected}; not checked yet")
+            }
+            (DomainState::WaitingForDns, _) => format!("expected {expected}; found {found}"),
+            (DomainState::Active, Some(problem)) if policy.origin.is_some() => {
                 format!("the renewal failed: {}", explained(problem))
             }
-            (State::Active, _) => String::new(),
-            (State::Failing, problem) => explained(problem.unwrap_or_default()),
-            (State::Ordering, _) if policy.origin == Some(Origin::Internal) => {
+            (DomainState::Active, _) => String::new(),
+            (DomainState::Failing, problem) => explained(problem.unwrap_or_default()),
+            (DomainState::Ordering, _) if policy.origin == Some(Origin::Internal) => {
                 "the internal CA is about to sign it".to_owned()
             }
-            (State::Ordering, _) if self.fleet.issuer.is_none() => {
+            (DomainState::Ordering, _) if self.fleet.issuer.is_none() => {
                 "no CA is configured: add `[acme]` to a spec".to_owned()
             }
-            (State::Ordering, _) if is_open(domain) => "the CA is validating it".to_owned(),
-            (State::Ordering, _) if duration.is_zero() => "its order is about to start".to_owned(),
-            (State::Ordering, _) => {
+            (DomainState::Ordering, _) if is_open(domain) => "the CA is validating it".to_owned(),
+            (DomainState::Ordering, _) if duration.is_zero() => "its order is about to start".to_owned(),
+            (DomainState::Ordering, _) => {
                 let left = humantime::format_duration(rounded_up(*duration));
                 let cause =
                     if pause.is_empty() { "the CA's rate limit" } else { "a CA that is down or busy" };

@@ -225,7 +225,7 @@ fn an_internal_certificate_without_an_authority_key_identifier_is_reissued_immed
 
 #[test]
 fn a_temporary_failure_before_the_order_is_stored_gets_the_full_backoff() {
-    let failure = Failure { cause: Cause::Temporary, message: "500".to_owned(), retry_after: None };
+    let failure = Failure::new(Cause::Temporary, "500");
     for (failures, minutes) in [(0, 1), (1, 5), (2, 15)] {
         let order = Order { failures, ..Order::default() };
         let expected = Retry { after: Duration::from_secs(60 * minutes), ends_order: true };
@@ -245,7 +245,7 @@ fn a_manual_renewal_replaces_an_order_that_keeps_failing() {
         (Cause::Temporary, Order { open: None, ..requested }, false),
         (Cause::Temporary, open_order(), false),
     ] {
-        let failure = Failure { cause, message: String::new(), retry_after: None };
+        let failure = Failure { cause, message: String::new(), detail: String::new(), retry_after: None };
         assert_eq!(ends_resumed_order(&failure, &before), expected, "{cause:?} {before:?}");
     }
 }
@@ -295,8 +295,12 @@ fn a_failure_is_retried_after_its_backoff_or_the_retry_after_of_the_ca() {
         (Cause::DnsCommand, None, open_order(), 10, true),
         (Cause::DnsCommand, None, Order { failures: 1, ..open_order() }, 300, true),
     ] {
-        let failure =
-            Failure { cause, message: String::new(), retry_after: retry_after.map(Duration::from_secs) };
+        let failure = Failure {
+            cause,
+            message: String::new(),
+            detail: String::new(),
+            retry_after: retry_after.map(Duration::from_secs),
+        };
         assert_eq!(
             retry(&failure, &order, Timestamp(HOUR_MS)),
             Retry { after: Duration::from_secs(seconds), ends_order },

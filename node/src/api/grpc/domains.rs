@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_api::v1::{
-    self, domains_client::DomainsClient, domains_server::Domains, peer_domains_server::PeerDomains,
+use flotilla_api::{
+    state::DomainState,
+    v1::{self, domains_client::DomainsClient, domains_server::Domains, peer_domains_server::PeerDomains},
 };
 use flotilla_raft_store::{Domain, DomainChange, Fleet};
 use flotilla_spec::{AppName, parse_domain};
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     api::context::NodeContext,
-    certificates::domains::{Policy, State, first_host_of_others, on_demand::Verdict, status::Survey},
+    certificates::domains::{Policy, first_host_of_others, on_demand::Verdict, status::Survey},
     error::{ApiError, rejected, status},
     host::blocking::in_place,
     security::teams::Scope,
@@ -138,7 +139,7 @@ impl Domains for Service {
     ) -> RpcResult<v1::ListDomainsReply> {
         let (caller, request) = reader!(self, request, list_domains);
         let v1::ListDomainsRequest { app, state, after, limit, hosts, search } = request;
-        if !state.is_empty() && State::ALL.iter().all(|known| known.name() != state) {
+        if !state.is_empty() && DomainState::parse(&state).is_none() {
             return Err(invalid(
                 &format!("unknown state {state:?}"),
                 "use waiting_for_dns, ordering, active or failing",
