@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -31,6 +31,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
         &["flotilla-spec", "flotilla-api", "flotilla-oidc", "flotilla-proxy", "flotilla-raft-store"],
     ),
     (
+        "flotilla-node-certificates",
+        &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store", "flotilla-node-core"],
+    ),
+    (
+        "flotilla-node-discovery",
+        &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store", "flotilla-node-core"],
+    ),
+    (
         "flotilla-node-controllers",
         &[
             "flotilla-spec",
@@ -40,6 +48,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "flotilla-proxy",
             "flotilla-raft-store",
             "flotilla-node-core",
+            "flotilla-node-certificates",
+            "flotilla-node-discovery",
         ],
     ),
     (
@@ -53,6 +63,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "flotilla-raft-store",
             "flotilla-node-core",
             "flotilla-node-controllers",
+            "flotilla-node-certificates",
+            "flotilla-node-discovery",
         ],
     ),
     (
@@ -159,8 +171,18 @@ fn the_tests_reuse_every_crate_that_the_quick_start_builds() {
 
 #[test]
 fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
-    for package in ["raft-store", "node", "node/core", "node/controllers", "node/proxy", "cli", "chaos-tests"]
-        .map(|name| root().join(name))
+    for package in [
+        "raft-store",
+        "node",
+        "node/core",
+        "node/certificates",
+        "node/controllers",
+        "node/discovery",
+        "node/proxy",
+        "cli",
+        "chaos-tests",
+    ]
+    .map(|name| root().join(name))
     {
         let tests =
             fs::read_dir(package.join("tests")).into_iter().flatten().map(|entry| entry.unwrap().path());
@@ -199,8 +221,8 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "`spawn_blocking`",
-        "controllers/src/agent/translate/shared_ports controllers/src/discovery/client controllers/src/discovery/consul
-         controllers/src/discovery/docker/address controllers/src/restrictions/file core/src/host/http_client
+        "controllers/src/agent/translate/shared_ports discovery/src/client discovery/src/consul
+         discovery/src/docker/address controllers/src/restrictions/file core/src/host/http_client
          proxy/src/upstream/last_known",
     ),
     (
@@ -229,7 +251,7 @@ fn no_worker_and_no_thread_of_raft_makes_a_blocking_call() {
     let node = root().join("node");
     let mut listed: BTreeSet<_> =
         FILES_THAT_BLOCK.iter().flat_map(|(_, files)| files.split_whitespace()).collect();
-    let crates = ["", "controllers", "core", "filter", "http", "oidc", "proxy"];
+    let crates = ["", "certificates", "controllers", "core", "discovery", "filter", "http", "oidc", "proxy"];
     let mut unlisted = Vec::new();
     for (path, text) in crates.iter().flat_map(|name| sources(&node.join(name).join("src"))) {
         let file = path.strip_prefix(&node).unwrap().with_extension("").display().to_string();
