@@ -212,7 +212,7 @@ impl Node {
     /// The status of the cluster as this node itself sees it.
     pub async fn status(&self) -> Result<ClusterStatusReply, tonic::Status> {
         let mut client = self.client().await?;
-        Ok(client.cluster_status(ClusterStatusRequest {}).await?.into_inner())
+        Ok(client.cluster_status(ClusterStatusRequest::default()).await?.into_inner())
     }
 
     /// Connects to the node's gRPC API, for calls that the CLI does not make.

@@ -213,9 +213,7 @@ impl Client {
     /// Chooses a node with a confirmed leader, for a watch or a read that may feed a later write. Returns whether there is one.
     pub(crate) async fn find_leader(&self) -> Result<bool, Failure> {
         let ask = async |channel| {
-            let mut request = tonic::Request::new(ClusterStatusRequest {});
-            request.metadata_mut().insert(flotilla_api::CONFIRM_KEY, 1.into());
-            fleet(channel).cluster_status(request).await
+            fleet(channel).cluster_status(ClusterStatusRequest { confirm_leader: true }).await
         };
         match self.read(ask).await {
             Ok(reply) => Ok(reply.leader != 0),
@@ -237,7 +235,8 @@ impl Client {
     /// requests go to the same node.
     pub(crate) async fn cluster_status(&self) -> Result<ClusterStatusReply, Failure> {
         let ask = async || {
-            self.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await
+            self.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await)
+                .await
         };
         // The health is unknown to a node whose leader does not respond to it.
         self.prefer(ask, |reply, first| {

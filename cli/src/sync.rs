@@ -9,8 +9,7 @@ use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
 use flotilla_api::{
     state::AppState,
-    sync::Sender,
-    v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome},
+    v1::{App, AppChanged, ListAppsRequest, Sender, TellEventRequest, app_changed::Outcome},
 };
 use flotilla_spec::{AppSpec, SYNC_LABEL};
 use tokio::{

@@ -30,7 +30,7 @@ fn erase_unary_calls(code: &str) -> String {
     const CALLS: [(&str, &str); 2] = [
         (
             "self.inner.unary(req, path, codec).await",
-            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)",
+            "crate::unary::decode_response(self.inner.unary(crate::unary::encode_request(req), path, codec).await?)",
         ),
         ("grpc.unary(method, req)", "grpc.unary(crate::unary::Handler::new(method), req)"),
     ];

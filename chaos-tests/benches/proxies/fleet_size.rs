@@ -89,7 +89,7 @@ pub(crate) async fn soak(program: &str) -> ExitCode {
         let specs = || (0..APPS).map(|app| spec(app, round, origin.address()));
         let send = async |spec: Value| {
             let apps = vec![AppChange { spec: spec.to_string().into_bytes(), if_version: None }];
-            client.clone().apply_apps(ApplyAppsRequest { request: None, apps }).await.unwrap();
+            client.clone().apply_apps(ApplyAppsRequest { apps, ..Default::default() }).await.unwrap();
         };
         stream::iter(specs()).for_each_concurrent(SOAK_CLIENTS, &send).await;
         // This changes nothing, and waits for the rollouts.
@@ -151,7 +151,7 @@ async fn report(name: &str, fleet: &TestFleet, count: f64, work: impl Future<Out
             .client()
             .await
             .unwrap()
-            .cluster_status(ClusterStatusRequest {})
+            .cluster_status(ClusterStatusRequest::default())
             .await
             .unwrap()
             .into_inner()

@@ -1,11 +1,9 @@
 //! `flotilla app apply`: creates and updates apps, and waits until they are serving.
 
 use flotilla_api::{
-    WARNING_KEY,
     state::RolloutState,
-    sync::Sender,
     v1::{
-        AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
+        AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, Sender, WatchRolloutRequest,
         app_changed::Outcome,
     },
 };
@@ -229,19 +227,19 @@ pub(crate) async fn send(
     apps: Vec<AppChange>,
     sender: Sender,
 ) -> Result<ApplyAppsReply, Failure> {
-    let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
+    let request = ApplyAppsRequest { request: Some(client.request_id()), apps, sender: sender.into() };
     let call = async |channel| {
         fleet(channel)
-            .apply_apps(sender.request(request.clone()))
+            .apply_apps(request.clone())
             .await
-            .inspect(|response| warn(globals, response))
+            .inspect(|response| warn(globals, &response.get_ref().change_warnings))
     };
     client.write(globals.request_timeout(), call).await
 }
 
 /// Prints the warnings that came with the response to a change.
-pub(super) fn warn<T>(globals: &GlobalArgs, response: &tonic::Response<T>) {
-    for warning in response.metadata().get_all(WARNING_KEY).iter().filter_map(|text| text.to_str().ok()) {
+pub(super) fn warn(globals: &GlobalArgs, warnings: &[String]) {
+    for warning in warnings {
         globals.output.eprint(&format!("warning: {warning}"));
     }
 }

@@ -73,7 +73,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             fleet(channel)
                 .delete_app(request.clone())
                 .await
-                .inspect(|response| super::apply::warn(globals, response))
+                .inspect(|response| super::apply::warn(globals, &response.get_ref().warnings))
         })
         .await;
     let changed = match result {

@@ -3,7 +3,7 @@
 use std::{env, fs, path::Path, process::Command};
 
 use anyhow::Context as _;
-use flotilla_api::{sync::Sender, v1::ApplyAppsReply};
+use flotilla_api::v1::{ApplyAppsReply, Sender};
 use flotilla_spec::{AppSpec, SYNC_LABEL, to_toml};
 
 use super::{

@@ -2,12 +2,10 @@
 
 use flotilla_api::{
     state::ChangeClass,
-    sync::Sender,
-    v1::{AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, app_changed::Outcome},
+    v1::{AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, Sender, app_changed::Outcome},
 };
 use flotilla_spec::Specs;
 use serde_json::{Value, json};
-use tonic::metadata::MetadataValue;
 
 use super::{apply, modules};
 use crate::{
@@ -120,20 +118,12 @@ pub(crate) async fn fetch(
     specs: &Specs,
     sender: Sender,
 ) -> Result<Plan, Failure> {
-    let request = PlanAppsRequest { apps, modules: modules::pending(&specs.modules) };
-    let acme = specs.acme.as_ref().and_then(|acme| serde_json::to_vec(acme).ok());
-    let call = async |channel| {
-        let mut request = sender.request(request.clone());
-        if let Some(acme) = &acme {
-            request.metadata_mut().insert_bin(flotilla_api::ACME_KEY, MetadataValue::from_bytes(acme));
-        }
-        fleet(channel).plan_apps(request).await.map(|response| {
-            let is_new = response.metadata().get_bin(flotilla_api::ACME_KEY).is_some();
-            let new_acme = specs.acme.as_ref().filter(|_| is_new).map(|acme| acme.directory.clone());
-            response.map(|reply| Plan { reply, new_acme })
-        })
-    };
-    client.read(call).await
+    let acme = specs.acme.as_ref().and_then(|acme| serde_json::to_vec(acme).ok()).unwrap_or_default();
+    let request =
+        PlanAppsRequest { apps, modules: modules::pending(&specs.modules), sender: sender.into(), acme };
+    let reply = client.read(async |channel| fleet(channel).plan_apps(request.clone()).await).await?;
+    let new_acme = specs.acme.as_ref().filter(|_| reply.changes_acme).map(|acme| acme.directory.clone());
+    Ok(Plan { reply, new_acme })
 }
 
 fn render(reply: &PlanAppsReply, style: Style) -> String {
@@ -252,6 +242,7 @@ mod tests {
     #[test]
     fn a_plan_names_fields_nodes_and_warnings() {
         let reply = PlanAppsReply {
+            changes_acme: false,
             apps: vec![AppPlan {
                 app: "web".to_owned(),
                 outcome: Outcome::Changed.into(),
@@ -300,8 +291,13 @@ mod tests {
             version_after: 3,
             ..AppPlan::default()
         };
-        let reply =
-            PlanAppsReply { apps: vec![plan], apps_unchanged: 1, index: 7, cluster: "dev".to_owned() };
+        let reply = PlanAppsReply {
+            apps: vec![plan],
+            apps_unchanged: 1,
+            index: 7,
+            cluster: "dev".to_owned(),
+            changes_acme: false,
+        };
         assert_eq!(
             render(&reply, Style::PLAIN),
             "= web   version 3, unchanged   (against dev, index 7)\n0 apps change, 1 unchanged."

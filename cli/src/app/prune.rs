@@ -9,8 +9,7 @@ use std::{
 
 use flotilla_api::{
     state::AppState,
-    sync::Sender,
-    v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest},
+    v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest, Sender},
 };
 use flotilla_spec::Specs;
 use serde_json::json;
@@ -200,7 +199,7 @@ pub(crate) async fn delete(
                 fleet(channel)
                     .delete_app(request.clone())
                     .await
-                    .inspect(|response| super::apply::warn(globals, response))
+                    .inspect(|response| super::apply::warn(globals, &response.get_ref().warnings))
             })
             .await;
         match result {

@@ -108,7 +108,7 @@ async fn roll_back(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
             fleet(channel)
                 .rollback_app(request.clone())
                 .await
-                .inspect(|response| super::apply::warn(globals, response))
+                .inspect(|response| super::apply::warn(globals, &response.get_ref().warnings))
         })
         .await;
     let changed = match result {

@@ -40,7 +40,8 @@ pub(crate) struct ClearArgs {
 
 pub(crate) async fn run(command: AlarmCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
-    let status = client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await);
+    let status =
+        client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await);
     let alarms = status.await?.alarms;
     match command {
         AlarmCommand::List => list(&alarms, globals),

@@ -110,11 +110,10 @@ async fn download(
     client: &Client,
     request: BackupRequest,
 ) -> Result<(NamedTempFile, BackupFile), Failure> {
+    // The caller checks whether the file is complete.
+    let request = BackupRequest { allow_stale: true, ..request };
     let fetch = async |channel| {
-        // The caller checks whether the file is complete.
-        let mut request = tonic::Request::new(request.clone());
-        request.metadata_mut().insert(flotilla_api::ALLOW_STALE_KEY, 1.into());
-        cluster(channel).backup(request).await
+        cluster(channel).backup(flotilla_api::migration::outgoing(tonic::Request::new(request.clone()))).await
     };
     let mut parts = client.read(fetch).await?;
     let interrupted = |reason: &str| {

@@ -117,7 +117,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 
 /// Returns the status of the cluster to which the first node of `client` belongs, if any.
 pub(super) async fn own_cluster(client: &Client, globals: &GlobalArgs) -> Option<ClusterStatusReply> {
-    let ask = async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await;
+    let ask = async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await;
     client.call_first_node(globals.request_timeout(), ask).await.ok()
 }
 

@@ -109,14 +109,9 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         ttl_ms: u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX),
         uses: args.uses,
         leave_team: args.no_team,
+        all_apps: args.all_apps,
     };
-    let call = async |channel| {
-        let mut request = tonic::Request::new(request.clone());
-        if args.all_apps {
-            request.metadata_mut().insert(flotilla_api::ALL_APPS_KEY, 1.into());
-        }
-        cluster(channel).put_user(request).await
-    };
+    let call = async |channel| cluster(channel).put_user(request.clone()).await;
     // The token must be printed even if this fails.
     let find_user = async || {
         let listed =

@@ -44,8 +44,9 @@ pub(crate) struct Args {}
 pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let mut archive = DumpArchive::default();
-    let status =
-        client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
+    let status = client
+        .read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await)
+        .await?;
     archive.add_json("cluster", Ok(json::cluster(&status)));
     collect_fleet_state(&client, &mut archive).await;
     let result = collect_node_files(&client, &mut archive).await;

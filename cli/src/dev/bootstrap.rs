@@ -54,8 +54,9 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
 
     let client = Client::new(&layout.addresses());
     loop {
-        let result =
-            client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await;
+        let result = client
+            .read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest::default()).await)
+            .await;
         match result {
             Ok(status) if is_complete(&status, layout.nodes.len()) => return Ok(status),
             _ if Instant::now() > deadline => {

@@ -72,7 +72,7 @@ async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
     let specs = flotilla_spec::parse(toml, Format::Toml)
         .map_err(|_| Failure::new(Exit::Failed, "the demo app is not a valid spec"))?;
     let apps = specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version: None }).collect();
-    let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
+    let request = ApplyAppsRequest { request: Some(client.request_id()), apps, ..Default::default() };
     let reply =
         client.write(START_TIMEOUT, async |channel| fleet(channel).apply_apps(request.clone()).await).await?;
     let deadline = Instant::now() + START_TIMEOUT;

@@ -75,14 +75,9 @@ pub(super) async fn run(
         app: selector.app.clone(),
         if_version: selector.if_version,
         word: action.into(),
+        force: is_forced,
     };
-    let steer = async |channel| {
-        let mut request = tonic::Request::new(request.clone());
-        if is_forced {
-            request.metadata_mut().insert(flotilla_api::FORCE_KEY, 1.into());
-        }
-        fleet(channel).steer_rollout(request).await
-    };
+    let steer = async |channel| fleet(channel).steer_rollout(request.clone()).await;
     let rollout = match client.write(globals.request_timeout(), steer).await {
         Ok(rollout) => rollout,
         Err(failure) => return Err(with_suggestion(&client, &selector.app, failure).await),

@@ -169,16 +169,15 @@ impl<'a> Wait<'a> {
     }
 
     async fn poll(&self, client: &Client, check: bool) -> Result<TargetActivity, Failure> {
-        let request = GetTargetActivityRequest { app: self.app.clone(), target: self.target.clone(), check };
-        let call = async |channel| {
-            let mut request = tonic::Request::new(request.clone());
-            if let Some(pool) = &self.pool {
-                let pool = pool.parse().map_err(|_| tonic::Status::invalid_argument("invalid pool name"))?;
-                request.metadata_mut().insert(flotilla_api::POOL_KEY, pool);
-            }
-            TargetsClient::new(channel).get_target_activity(request).await
+        let request = GetTargetActivityRequest {
+            app: self.app.clone(),
+            target: self.target.clone(),
+            check,
+            pool: self.pool.clone().unwrap_or_default(),
         };
-        client.read(call).await
+        client
+            .read(async |channel| TargetsClient::new(channel).get_target_activity(request.clone()).await)
+            .await
     }
 }
 

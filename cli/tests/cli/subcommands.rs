@@ -27,8 +27,14 @@ fn spec() -> (TempDir, String) {
 }
 
 fn changed(outcome: Outcome) -> ApplyAppsReply {
-    let app = AppChanged { app: "web".to_owned(), outcome: outcome.into(), version: 13, generation: 42 };
-    ApplyAppsReply { apps: vec![app], warnings: Vec::new() }
+    let app = AppChanged {
+        app: "web".to_owned(),
+        outcome: outcome.into(),
+        version: 13,
+        generation: 42,
+        warnings: Vec::new(),
+    };
+    ApplyAppsReply { apps: vec![app], ..ApplyAppsReply::default() }
 }
 
 fn rollout(state: &str, step: &str) -> Rollout {
@@ -402,6 +408,7 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
             outcome: Outcome::Deleted.into(),
             version: 13,
             generation: 41,
+            warnings: Vec::new(),
         };
         let script = Script {
             delete: queue([Ok(deleted)]),

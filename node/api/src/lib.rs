@@ -3,8 +3,8 @@
 pub mod backup;
 pub mod health;
 pub mod local;
+pub mod migration;
 pub mod state;
-pub mod sync;
 mod token;
 mod unary;
 
@@ -19,25 +19,6 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of every user's call: the name of the responding node's cluster.
 pub const CLUSTER_KEY: &str = "flotilla-cluster-bin";
-/// Response metadata of `ApplyApps`, with one value for each warning about the change.
-pub const WARNING_KEY: &str = "flotilla-warning";
-
-/// Request metadata of `PlanApps`: the `[acme]` table as JSON. The response has the key too if that differs from the stored
-/// one.
-pub const ACME_KEY: &str = "flotilla-acme-bin";
-
-/// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
-pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
-/// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.
-pub const FORCE_KEY: &str = "flotilla-force";
-/// Metadata of `GetTargetActivity`: the only pool whose health check counts.
-pub const POOL_KEY: &str = "flotilla-pool";
-/// The request metadata key with which `ClusterStatus` only names a leader that a majority confirms, or fails.
-pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";
-
-/// The request metadata key with which `PutUser` lifts a deployer's restriction to some apps. Without it, a request that
-/// lists no apps keeps the restriction.
-pub const ALL_APPS_KEY: &str = "flotilla-all-apps";
 
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";

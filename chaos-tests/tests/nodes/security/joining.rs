@@ -113,7 +113,7 @@ async fn an_insecure_cluster_requires_no_credentials_and_reports_it() {
     wait_for_members(&fleet, 2).await;
     fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("this cluster is insecure");
     let mut anonymous = fleet.node(1).client().await.unwrap();
-    let status = anonymous.cluster_status(ClusterStatusRequest {}).await.unwrap().into_inner();
+    let status = anonymous.cluster_status(ClusterStatusRequest::default()).await.unwrap().into_inner();
     assert_eq!(status.trust, "open");
 }
 

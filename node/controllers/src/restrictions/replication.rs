@@ -36,8 +36,6 @@ use crate::{
     },
 };
 
-/// Metadata of the reply to a fetch: the log index that the peer has applied, if it follows a leader.
-pub const APPLIED_KEY: &str = "flotilla-applied";
 /// Maximum number of entries (client bans, paused apps and apps in maintenance mode) in one replication message between
 /// nodes.
 const BATCH_MAX: usize = 20_000;
@@ -100,7 +98,7 @@ impl Restrictions {
         }
         PushRestrictionsReply {
             versions: self.versions.borrow().clone().into_iter().collect(),
-            runs: Vec::new(),
+            ..PushRestrictionsReply::default()
         }
     }
 
@@ -234,9 +232,8 @@ async fn fetch_from(connector: &Connector, me: &Identity, address: &str) -> anyh
     let request = PushRestrictionsRequest { envelope: envelope.clone(), runs: Vec::new(), fetch: true };
     let error = match RestrictionsPeerClient::new(channel.clone()).push(request).await {
         Ok(response) => {
-            let (metadata, reply, _) = response.into_parts();
-            let applied = metadata.get(APPLIED_KEY).and_then(|index| index.to_str().ok()?.parse().ok());
-            return Ok(Fetched::Entries { runs: reply.runs, applied });
+            let PushRestrictionsReply { runs, applied, .. } = response.into_inner();
+            return Ok(Fetched::Entries { runs, applied });
         }
         Err(error) => error,
     };

@@ -226,7 +226,8 @@ async fn status_with_leader(connector: &Connector, address: &str) -> Result<v1::
     let mut client =
         FleetClient::new(connector.channel(address).map_err(|_| "invalid address: expected host:port")?);
     let status =
-        tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status(v1::ClusterStatusRequest {})).await;
+        tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status(v1::ClusterStatusRequest::default()))
+            .await;
     let status = status.map_err(|_| "timed out")?.map_err(|status| status.message().to_owned())?.into_inner();
     if status.leader == 0 { Err("it has no leader".to_owned()) } else { Ok(status) }
 }

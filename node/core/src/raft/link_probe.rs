@@ -3,23 +3,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_api::v1::CanvassRequest;
+use flotilla_api::v1::PingRequest;
 use flotilla_raft_store::NodeId;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tonic::{
-    Request, Response,
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::Code;
 
 use super::{liveness::STUCK_AFTER, peer::channel::PeerChannel, replica::Replica};
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
-const PADDING_KEY: &str = "flotilla-padding";
-/// More than an Ethernet frame holds. HPACK does not compress this letter (RFC 7541 Appendix B).
-const PADDING: [u8; 2_000] = [b'X'; 2_000];
+/// More than an Ethernet frame holds.
+const PADDING_BYTES: usize = 2_000;
 /// A lost packet blocks its connection, which must not be that of the heartbeats.
 const CHANNEL: PeerChannel = PeerChannel::Watch(u8::MAX);
 
@@ -36,30 +32,13 @@ pub async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     }
 }
 
-/// Makes the response to a probe as large as its request.
-pub fn respond<T>(request: &MetadataMap, reply: T) -> Response<T> {
-    let mut response = Response::new(reply);
-    if request.contains_key(PADDING_KEY) {
-        pad(response.metadata_mut());
-    }
-    response
-}
-
-fn pad(metadata: &mut MetadataMap) {
-    let mut padding = MetadataValue::try_from(&PADDING[..]).expect("letters are valid in a header");
-    // Keeps it out of HPACK's table.
-    padding.set_sensitive(true);
-    metadata.insert(PADDING_KEY, padding);
-}
-
-/// Sends a pre-vote request, because that has no effect.
 async fn probe(replica: Arc<Replica>, node: NodeId) -> Option<()> {
     let peers = &replica.peers;
-    let mut request = Request::new(CanvassRequest { envelope: peers.envelope(node), last_log_id: None });
-    pad(request.metadata_mut());
+    let request = PingRequest { envelope: peers.envelope(node), padding: vec![0; PADDING_BYTES] };
     let mut client = peers.client_on(node, CHANNEL).ok()?;
     peers.pending_appends.record_probe(node);
-    client.canvass(request).await.ok()?;
-    peers.pending_appends.clear_probe(node);
-    Some(())
+    // A member that lacks the call has been reached too.
+    let is_reached =
+        client.ping(request).await.err().is_none_or(|status| status.code() == Code::Unimplemented);
+    is_reached.then(|| peers.pending_appends.clear_probe(node))
 }

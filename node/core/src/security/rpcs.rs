@@ -145,6 +145,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         | RpcMethod::PeerAppendEntries
         | RpcMethod::PeerVote
         | RpcMethod::PeerCanvass
+        | RpcMethod::PeerPing
         | RpcMethod::PeerTakeOver
         | RpcMethod::PeerInstallSnapshot
         | RpcMethod::PeerReport

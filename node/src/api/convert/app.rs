@@ -30,6 +30,7 @@ pub(crate) fn app_changed_to_pb(changed: &AppChanged) -> v1::AppChanged {
         outcome: app_outcome_to_pb(changed.outcome).into(),
         version: changed.version,
         generation: changed.generation.0,
+        warnings: Vec::new(),
     }
 }
 

@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_api::{sync::Sender, v1};
+use flotilla_api::v1::{self, Sender};
 use flotilla_raft_store::{
     Admission, App, ApplyApp, Change, Command, Fleet, NodeId, Outcome, PREVIOUS_RELEASE, Rejection, Reply,
     RequestId, ScaledBy,
 };
 use flotilla_spec::{Acme, AppName, AppSpec, SYNC_LABEL, Violation};
-use tonic::{Status, metadata::MetadataValue};
+use tonic::Status;
 
 use super::{
     bundles, caller_context::CallerContext, cluster::request_id, fleet::app_name, modules, spawn_blocking,
@@ -48,8 +48,8 @@ pub(super) async fn commit(
     shared: &NodeContext,
     caller: &CallerContext,
     request: v1::ApplyAppsRequest,
-    sender: Sender,
 ) -> Result<Vec<v1::AppChanged>, Status> {
+    let sender = request.sender();
     let changes = spawn_blocking(move || parse_changes(request.apps)).await?;
     commit_specs(shared, caller, request_id(request.request), changes, sender).await
 }
@@ -113,15 +113,14 @@ fn admit(caller: &CallerContext, changes: Vec<SpecChange>, sender: Sender) -> Re
 pub(super) fn plan(
     caller: &CallerContext,
     request: v1::PlanAppsRequest,
-    sender: Sender,
-    acme: Option<&[u8]>,
-) -> Result<tonic::Response<v1::PlanAppsReply>, Status> {
-    let changes = parse_changes(request.apps)?;
+) -> Result<v1::PlanAppsReply, Status> {
+    let (sender, changes) = (request.sender(), parse_changes(request.apps)?);
     let fleet = caller.fleet();
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_apply(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
     let stored = fleet.issuer.as_ref().map(|issuer| &issuer.settings);
-    let new_acme = acme.filter(|json| serde_json::from_slice::<Acme>(json).ok().as_ref() != stored);
+    let new_acme = Some(&request.acme[..])
+        .filter(|json| !json.is_empty() && serde_json::from_slice::<Acme>(json).ok().as_ref() != stored);
     if let Some(settings) = new_acme {
         // The settings are stored before the apps, so nothing may reject those afterwards.
         certificates::set_issuer(&caller.credentials, &fleet, settings)?;
@@ -144,13 +143,8 @@ pub(super) fn plan(
                 let loss = format!("no node can return to {PREVIOUS_RELEASE}");
                 warnings.insert(0, format!("this apply finalizes the upgrade: afterwards, {loss}"));
             }
-            let mut response = tonic::Response::new(convert::plan_to_pb(&fleet, &after, &apps, warnings));
-            if new_acme.is_some() {
-                response
-                    .metadata_mut()
-                    .insert_bin(flotilla_api::ACME_KEY, MetadataValue::from_bytes(b"changes"));
-            }
-            Ok(response)
+            let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);
+            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), ..plan })
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))
@@ -159,7 +153,7 @@ pub(super) fn plan(
     }
 }
 
-/// Makes the response to an apply, whose body has the warnings too, after the advice about its specs.
+/// Makes the response to an apply, with the advice about its specs and the warnings about the change.
 pub(super) fn reply(
     caller: &CallerContext,
     before: &Fleet,
@@ -174,25 +168,18 @@ pub(super) fn reply(
     });
     let of_change = change_warnings(&caller.control, before, &fleet, &names);
     let warnings = advice.take(ADVICE_MAX).chain(of_change.iter().cloned()).collect();
-    Ok(response(v1::ApplyAppsReply { apps, warnings }, &of_change))
+    Ok(tonic::Response::new(v1::ApplyAppsReply { apps, warnings, change_warnings: of_change }))
 }
 
-/// Makes the response to a change of `apps` that has been committed.
-pub(super) fn with_warnings<T>(
+/// Makes the response to a change of `app` that has been committed.
+pub(super) fn with_warnings(
     caller: &CallerContext,
     before: &Fleet,
-    apps: &[&AppName],
-    reply: T,
-) -> tonic::Response<T> {
-    response(reply, &change_warnings(&caller.control, before, &caller.fleet(), apps))
-}
-
-fn response<T>(reply: T, warnings: &[String]) -> tonic::Response<T> {
-    let mut response = tonic::Response::new(reply);
-    for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
-        response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
-    }
-    response
+    app: &AppName,
+    reply: v1::AppChanged,
+) -> tonic::Response<v1::AppChanged> {
+    let warnings = change_warnings(&caller.control, before, &caller.fleet(), &[app]);
+    tonic::Response::new(v1::AppChanged { warnings, ..reply })
 }
 
 /// Says what a change of `apps` takes from other apps, and requires of the external load balancers.

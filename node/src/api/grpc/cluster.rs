@@ -182,18 +182,18 @@ impl Cluster for Service {
         &self,
         request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let replica = self.shared.replica()?;
+        let (replica, request) = (self.shared.replica()?, flotilla_api::migration::incoming(request));
         let leader = forward::leader(&replica, &request);
         // One late heartbeat must not fail a nightly backup.
         let is_leader = matches!(leader, Ok(Leader::Me))
             && (replica.confirm_leadership().await || replica.confirm_leadership().await);
         let principal = request.extensions().get::<Principal>().cloned();
-        let allows_stale = request.metadata().contains_key(flotilla_api::ALLOW_STALE_KEY);
+        let allows_stale = request.get_ref().allow_stale;
         let stale_recipient = Some(request.get_ref().stale_recipient.clone()).filter(|it| !it.is_empty());
         if let Ok(Leader::Other(channel)) = leader {
             let response = forward::until_leader_changes(
                 &replica,
-                ClusterClient::new(channel).backup(forward::mark(request)),
+                ClusterClient::new(channel).backup(flotilla_api::migration::outgoing(forward::mark(request))),
             )
             .await;
             match response {
@@ -342,7 +342,6 @@ impl Cluster for Service {
         &self,
         request: Request<v1::PutUserRequest>,
     ) -> Result<Response<v1::PutUserReply>, Status> {
-        let has_all_apps = request.metadata().contains_key(flotilla_api::ALL_APPS_KEY);
         let (caller, request) = on_leader!(self, request, ClusterClient::new, put_user);
         let _claims = caller.lock_claims().await;
         let (mut user, fleet) = (request.user.unwrap_or_default(), caller.fleet());
@@ -352,7 +351,7 @@ impl Cluster for Service {
             if user.team.is_empty() && !request.leave_team && role != Some(Role::Admin) {
                 user.team = existing.team.clone().unwrap_or_default();
             }
-            if user.apps.is_empty() && !has_all_apps && role == Some(Role::Deployer) {
+            if user.apps.is_empty() && !request.all_apps && role == Some(Role::Deployer) {
                 user.apps.clone_from(&existing.apps);
             }
         }

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::{
     state::DrainPhase,
-    sync::Sender,
     v1::{self, fleet_client::FleetClient, fleet_server},
 };
 use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RolloutAction};
@@ -90,20 +89,17 @@ pub(super) fn is_unreachable(status: &Status) -> bool {
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
-        let sender = Sender::of(&request);
         self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
-        let apps = apply::commit(&self.shared, &caller, request, sender).await?;
+        let apps = apply::commit(&self.shared, &caller, request).await?;
         apply::reply(&caller, &before, apps)
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
-        let sender = Sender::of(&request);
         self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
-        let acme = request.metadata().get_bin(flotilla_api::ACME_KEY).and_then(|json| json.to_bytes().ok());
         let (caller, request) = on_leader!(self, request, client, plan_apps);
-        spawn_blocking(move || apply::plan(&caller, request, sender, acme.as_deref())).await
+        spawn_blocking(move || apply::plan(&caller, request)).await.map(Response::new)
     }
 
     async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> RpcResult<v1::PutModuleReply> {
@@ -122,12 +118,13 @@ impl fleet_server::Fleet for Service {
             Ok(_) => Ok(apply::with_warnings(
                 &caller,
                 &before,
-                &[&app],
+                &app,
                 v1::AppChanged {
                     app: app.to_string(),
                     outcome: v1::app_changed::Outcome::Deleted.into(),
                     version: current.version,
                     generation: current.wanted.0,
+                    warnings: Vec::new(),
                 },
             )),
             Err(rejection) => Err(rejected(&rejection)),
@@ -171,7 +168,7 @@ impl fleet_server::Fleet for Service {
                     Ok(apply::with_warnings(
                         &caller,
                         &fleet,
-                        &[&changed.app],
+                        &changed.app,
                         convert::app_changed_to_pb(changed),
                     ))
                 }
@@ -185,14 +182,13 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn steer_rollout(&self, request: Request<v1::SteerRolloutRequest>) -> RpcResult<v1::Rollout> {
-        let is_forced = request.metadata().contains_key(flotilla_api::FORCE_KEY);
         let (caller, request) = on_leader!(self, request, client, steer_rollout);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
         let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
         if action == RolloutAction::Abort
             && let Some(observed) = caller.control.reports.observed_if_leader()
-            && let Some(why) = abort_obstacle(&caller.fleet(), &observed, &app, is_forced)
+            && let Some(why) = abort_obstacle(&caller.fleet(), &observed, &app, request.force)
         {
             return Err(rejected(&Rejection::CannotSteer { app, why }));
         }
@@ -502,7 +498,7 @@ impl fleet_server::Fleet for Service {
                 Some(changed) => Ok(apply::with_warnings(
                     &caller,
                     &before,
-                    &[&changed.app],
+                    &changed.app,
                     convert::app_changed_to_pb(changed),
                 )),
                 None => Err(Status::internal("unexpected state machine reply when scaling an app")),
@@ -646,7 +642,7 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> RpcResult<v1::ClusterStatusReply> {
-        if request.metadata().contains_key(flotilla_api::CONFIRM_KEY) {
+        if request.get_ref().confirm_leader {
             let (caller, _) = on_leader!(self, request, client, cluster_status);
             let reply = v1::ClusterStatusReply { leader: caller.me().0, ..v1::ClusterStatusReply::default() };
             return caller

@@ -120,9 +120,15 @@ impl Peer for Service {
         let (metadata, _, request) = request.into_parts();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let last = request.last_log_id.map(raft::convert::log_id);
-        let mut response = raft::link_probe::respond(&metadata, replica.handle_pre_vote(from, last));
+        let mut response = Response::new(replica.handle_pre_vote(from, last));
         discovery::peers::respond(&metadata, response.metadata_mut());
         Ok(response)
+    }
+
+    async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingReply>, Status> {
+        let v1::PingRequest { envelope, padding } = request.into_inner();
+        self.check_envelope(envelope.as_ref())?;
+        Ok(Response::new(v1::PingReply { padding }))
     }
 
     async fn take_over(
@@ -225,15 +231,14 @@ impl Peer for Service {
     }
 
     async fn recall(&self, request: Request<v1::RecallRequest>) -> Result<Response<v1::RecallReply>, Status> {
-        let (replica, (metadata, _, request)) = (self.shared.replica()?, request.into_parts());
+        let (replica, request) = (self.shared.replica()?, request.into_inner());
         // Members of a cluster that this one was recovered from use the former cluster id, and are served too.
         let is_former =
             |from: &v1::Envelope| replica.fleet().cluster.formerly.iter().any(|id| id.0 == from.cluster_id);
         if !request.envelope.as_ref().is_some_and(is_former) {
             let (_, from) = self.check_envelope(request.envelope.as_ref())?;
-            let address = metadata.get(raft::consistency::poll::CALLER_ADDRESS_KEY);
-            if let Some(address) = address.and_then(|address| address.to_str().ok()) {
-                replica.record_caller(from, address);
+            if !request.cluster_address.is_empty() {
+                replica.record_caller(from, &request.cluster_address);
             }
         }
         let reply = replica.handle_recall(request).await;

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     api::context::NodeContext,
     error::{ApiError, rejected, status},
-    restrictions::{self, protected::parse_network, replication, upkeep::KnownApps},
+    restrictions::{self, protected::parse_network, upkeep::KnownApps},
 };
 
 mod activity;
@@ -155,17 +155,17 @@ impl restrictions_peer_server::RestrictionsPeer for peers::Service {
     ) -> RpcResult<v1::PushRestrictionsReply> {
         let v1::PushRestrictionsRequest { envelope, runs, fetch } = request.into_inner();
         let (replica, from) = self.check_envelope(envelope.as_ref())?;
-        let mut reply = Response::new(self.shared.restrictions.receive(KnownApps::of(&replica), runs).await);
+        let mut reply = self.shared.restrictions.receive(KnownApps::of(&replica), runs).await;
         if fetch {
-            reply.get_mut().runs = self.shared.restrictions.entries_for_start().await;
+            reply.runs = self.shared.restrictions.entries_for_start().await;
             // The sender must not wait for entries that no leader can send.
             if replica.leader_status().leader.is_some_and(|leader| leader != from)
                 && !replica.disk().is_unwritable
             {
-                reply.metadata_mut().insert(replication::APPLIED_KEY, replica.fleet().index.into());
+                reply.applied = Some(replica.fleet().index);
             }
         }
-        Ok(reply)
+        Ok(Response::new(reply))
     }
 
     async fn get_activity(&self, request: Request<v1::PeerActivityRequest>) -> RpcResult<v1::NodeActivity> {

@@ -156,5 +156,6 @@ fn unchanged(fleet: &Fleet, app: &App) -> v1::AppChanged {
         outcome: Outcome::Unchanged.into(),
         version: entry.map_or(app.version, |entry| entry.version),
         generation: generation.0,
+        warnings: Vec::new(),
     }
 }

@@ -35,8 +35,6 @@ const POLLED_MAX: usize = 32;
 const PREDECESSORS_MAX: usize = 4;
 /// How long a node that is not in the cluster state is polled after its last call, in heartbeat intervals.
 const UNKNOWN_CALLER_HEARTBEATS: u32 = 120;
-/// The metadata of a `Recall` request that holds the caller's cluster address.
-pub const CALLER_ADDRESS_KEY: &str = "flotilla-caller-address";
 /// The metadata of a `Recall` request that holds the caller's cluster id. A denial repeats it if a backup of that cluster
 /// was restored into this one.
 pub const RESTORED_FROM_KEY: &str = "flotilla-restored-from";
@@ -106,11 +104,7 @@ impl Transport for GrpcTransport<'_> {
             Some(node) => self.replica.peers.client(node).ok()?,
             None => PeerClient::new(self.replica.peers.connector.channel(&target.address).ok()?),
         };
-        let mut request = tonic::Request::new(request);
-        if let Ok(address) = self.replica.member.cluster_address.parse() {
-            request.metadata_mut().insert(CALLER_ADDRESS_KEY, address);
-        }
-        recall(&self.replica.peers.connector, client, request).await
+        recall(&self.replica.peers.connector, client, tonic::Request::new(request)).await
     }
 }
 
@@ -153,8 +147,12 @@ pub async fn collect_view(
     let call = async |target: PollTarget| {
         let envelope =
             v1::Envelope { cluster_id: target.cluster.0.clone(), from: replica.me().0, to: peer::ANY_NODE.0 };
-        let request =
-            v1::RecallRequest { envelope: Some(envelope), history: history.clone(), confirm_leadership };
+        let request = v1::RecallRequest {
+            envelope: Some(envelope),
+            history: history.clone(),
+            confirm_leadership,
+            cluster_address: replica.member.cluster_address.clone(),
+        };
         let reply = tokio::time::timeout(timeout, transport.recall(&target, request)).await;
         reply.ok().flatten().map(|reply| (target, reply))
     };

@@ -1,6 +1,6 @@
 //! Leaves out of a sync the specs that a user or the gate has rolled back.
 
-use flotilla_api::sync::Sender;
+use flotilla_api::v1::Sender;
 use flotilla_raft_store::{ApplyApp, Change, Fleet};
 use flotilla_spec::AppSpec;
 

@@ -50,8 +50,7 @@ pub(super) async fn get(
     let traffic = fleet.traffic(replica.me(), &app.spec.name);
     let is_exempt =
         query.check && is_in_use && traffic.is_some_and(|it| lacks(it.newest) && it.rest.is_none_or(lacks));
-    let pool = request.metadata().get(flotilla_api::POOL_KEY).and_then(|pool| pool.to_str().ok());
-    let here = async { local(shared, query, pool, targets).await.filter(|_| !is_exempt) };
+    let here = async { local(shared, query, targets).await.filter(|_| !is_exempt) };
     if forward::is_forwarded(&request) {
         return Ok(TargetActivity { nodes: Vec::from_iter(here.await), known: is_listed });
     }
@@ -74,8 +73,7 @@ pub(super) async fn get(
 /// Returns `None` if this node has nothing to do with the app.
 async fn local(
     shared: &NodeContext,
-    GetTargetActivityRequest { app, check, .. }: &GetTargetActivityRequest,
-    pool: Option<&str>,
+    GetTargetActivityRequest { app, check, pool, .. }: &GetTargetActivityRequest,
     mut targets: BTreeSet<String>,
 ) -> Option<TargetActivityOnNode> {
     // Without a check, the caller waits for the server to be idle, under whatever name it gets traffic.
@@ -84,6 +82,7 @@ async fn local(
         targets.extend(addresses);
     }
     let usage = shared.proxy.target_usage(app, &targets).await;
+    let pool = Some(pool.as_str()).filter(|pool| !pool.is_empty());
     let health = if *check { shared.proxy.check_targets_in(app, pool, &targets).await } else { Ok(()) };
     let query = draining_activity::Query { app: app.clone(), targets, ..Default::default() };
     let draining = draining_activity::query_all(&shared.config.data_dir, &query).await;
