@@ -69,16 +69,11 @@ fn target_count(app: &AppSpec) -> usize {
 }
 
 fn health_check_label(app: &AppSpec) -> &str {
-    if let Some(protocol) = app.check.protocol {
-        return protocol.name();
-    }
     match app.check.kind {
         CheckKind::Auto if app.is_udp() => "udp",
-        CheckKind::Auto | CheckKind::Tcp => "tcp",
-        CheckKind::Udp => "udp",
+        CheckKind::Auto => "tcp",
         CheckKind::Http => &app.check.path,
-        CheckKind::Grpc => "grpc",
-        CheckKind::None => "none",
+        kind => kind.name(),
     }
 }
 

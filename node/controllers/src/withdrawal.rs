@@ -313,7 +313,9 @@ fn required_files(route: &Route) -> Option<&Files> {
 fn without_root_prefixes(spec: &AppSpec) -> AppSpec {
     let mut spec = spec.clone();
     for route in &mut spec.route {
-        route.matches.path_prefix.take_if(|prefix| prefix == "/");
+        if route.matches.path_prefix.iter().any(|prefix| prefix == "/") {
+            route.matches.path_prefix.clear();
+        }
     }
     spec
 }

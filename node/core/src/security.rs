@@ -34,7 +34,7 @@ pub mod teams;
 pub mod tokens;
 pub mod verify;
 
-pub use app_keys::{check_app_keys, check_keys};
+pub use app_keys::check_keys;
 pub use bootstrap::{BootstrapAdmin, BootstrapResult, bootstrap_cluster, read_bootstrap_trust};
 pub use caller::{Caller, Principal};
 pub use credentials::Credentials;

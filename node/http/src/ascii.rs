@@ -47,7 +47,7 @@ pub(crate) fn has_control_character(mut value: &[u8]) -> bool {
 
 /// Like `eq_ignore_ascii_case`, which compares short texts byte by byte.
 #[inline]
-pub fn eq_ignore_case(one: &[u8], other: &[u8]) -> bool {
+pub(crate) fn eq_ignore_case(one: &[u8], other: &[u8]) -> bool {
     let is_same = |one: u64, other: u64| one == other || lowercase(one) == lowercase(other);
     one.len() == other.len()
         && is_same(last_word(one), last_word(other))

@@ -70,7 +70,7 @@ pub(crate) struct Session {
     /// The claims of the ID token that UserInfo has also reported. If it stops doing so, they no longer hold.
     #[prost(string, repeated, tag = "13")]
     confirmed_claims: Vec<String>,
-    /// When the provider last returned tokens; zero if a node of version 0.4 received them.
+    /// When the provider last returned tokens; zero in a cookie that lacks the field.
     #[prost(uint64, tag = "14")]
     received_at: u64,
     /// The [`LOGIN_CLAIMS`] of earlier ID tokens that the latest one lacks, as JSON.

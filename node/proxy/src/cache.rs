@@ -14,7 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::{Cache, CacheRules, template::Placeholder};
+use flotilla_spec::{Cache, template::Placeholder};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{app_group::GroupConfig, limit::semaphore::Semaphore, model::CacheScope, runtime::clock::millis};
@@ -151,7 +151,6 @@ pub(crate) struct CachePolicy {
     pub(crate) id: u64,
     pub(crate) scope: CacheScope,
     pub(crate) config: Cache,
-    pub(crate) rules: CacheRules,
     /// The headers, cookies and other placeholders of `cache.key`.
     pub(crate) key_parts: Vec<Placeholder>,
     pub(crate) credential_headers: Arc<vary::CredentialHeaders>,
@@ -365,20 +364,17 @@ impl AppCache {
     pub(crate) fn policy(
         self: &Arc<Self>,
         scope: CacheScope,
-        (config, rules): (&Cache, &CacheRules),
+        config: &Cache,
         credential_headers: Arc<vary::CredentialHeaders>,
     ) -> Arc<CachePolicy> {
         let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
         policies.retain(|policy| policy.strong_count() > 0);
-        let same = policies
-            .iter()
-            .filter_map(Weak::upgrade)
-            .find(|it| it.scope == scope && it.config == *config && it.rules == *rules);
+        let same =
+            policies.iter().filter_map(Weak::upgrade).find(|it| it.scope == scope && it.config == *config);
         same.unwrap_or_else(|| {
             let (id, config, app) = (self.shared.next_id(), config.clone(), Arc::clone(self));
-            let (rules, key_parts) = (rules.clone(), rules.key.parts());
-            let policy =
-                Arc::new(CachePolicy { id, scope, config, rules, key_parts, credential_headers, app });
+            let key_parts = config.key.parts();
+            let policy = Arc::new(CachePolicy { id, scope, config, key_parts, credential_headers, app });
             policies.push(Arc::downgrade(&policy));
             policy
         })
@@ -400,7 +396,7 @@ impl AppCache {
         let policies = Vec::from_iter(
             self.policies.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade),
         );
-        let keys = policies.iter().map(|policy| &policy.rules.key).filter(|key| key::filters_query(key));
+        let keys = policies.iter().map(|policy| &policy.config.key).filter(|key| key::filters_query(key));
         keys.map(|key| key::filter_query(query, key, &[])).collect()
     }
 }

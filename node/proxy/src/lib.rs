@@ -19,7 +19,6 @@ pub mod certificate;
 mod filesystem;
 mod secret;
 
-#[doc(hidden)]
 pub mod domains;
 pub mod model;
 
@@ -73,7 +72,6 @@ pub mod bench_support;
 pub mod fuzz;
 mod traffic_shift;
 
-#[doc(hidden)]
 pub use concern::Concern;
 
 pub use control::{
@@ -95,14 +93,12 @@ pub use generation::{
     stats::GenerationStats,
 };
 pub use hot_restart::InheritedPort;
-#[doc(hidden)]
 pub use net::{
     proxy_protocol::{ProxyHeaderLength, proxy_header_length},
     socket::default_close_horizon,
 };
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
-#[doc(hidden)]
 pub use rules::lending::{Lender, Lenders, LendingVersion};
 
 pub use suspension::{Activity, Maintenance, Pause, Suspension};

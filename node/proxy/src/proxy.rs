@@ -460,7 +460,6 @@ impl Proxy {
     }
 
     /// Replaces the versions in whose bundles an app looks for a hashed asset that it lacks.
-    #[doc(hidden)]
     pub fn set_lenders(&self, lenders: crate::rules::lending::Lenders) {
         self.0.shared.lenders.store(Arc::new(lenders));
     }
@@ -504,20 +503,11 @@ impl Proxy {
         }
     }
 
-    /// Replaces the set of reserved path prefixes. Each entry is a listen address and a prefix such as
-    /// `shop.example/api`. While no app serves a reserved prefix, its requests get a 503 instead of going to the app
-    /// that serves the rest of that host. An entry without a path reserves a whole host in the same way.
-    pub fn reserve_path_prefixes(&self, prefixes: &BTreeSet<(SocketAddr, String)>) {
-        let claims = prefixes.iter().map(|(address, prefix)| Claim::new(prefix).reserved_on(*address));
-        self.set_claims([(Claimant::App("".into()), claims.collect())].into());
-    }
-
     /// Replaces the claims of the given claimants, and leaves those of all others.
     pub fn set_claims(&self, claims: BTreeMap<Claimant, BTreeSet<Claim>>) {
         self.0.state().set_claims(claims);
     }
 
-    #[doc(hidden)]
     pub fn domains(&self) -> crate::domains::Domains {
         self.0.state().claims.published.load().domains.clone()
     }
@@ -672,7 +662,6 @@ impl Proxy {
     }
 
     /// Returns a port that gets optional PROXY headers, which this generation would read as the clients' data.
-    #[doc(hidden)]
     pub fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
         self.0.state().port_with_proxy_headers(app, generation)
     }
@@ -690,7 +679,6 @@ impl Proxy {
     }
 
     /// Returns the hosts and wildcards of the certificates that a catch-all app names, or reads from a directory.
-    #[doc(hidden)]
     pub fn catch_all_certificate_hosts(&self, app: &str) -> Vec<String> {
         let ports = self.0.state().catch_all_tls(app);
         ports.iter().flat_map(|tls| tls.listed_hosts()).collect()
@@ -744,7 +732,6 @@ impl Proxy {
 
     /// Like [`Proxy::generation_stats`], but for requests that end after this call, the histogram's bucket
     /// [`GenerationStats::first_bucket_above`] begins exactly at `latency_limit`. Zero means no limit.
-    #[doc(hidden)]
     pub fn rollout_stats(
         &self,
         app: &str,
@@ -759,21 +746,13 @@ impl Proxy {
     }
 
     /// Returns how many connections have begun their first request, or their session, with a generation.
-    #[doc(hidden)]
     pub fn accepted_connections(&self, app: &str, generation: u64) -> u64 {
         self.0.state().stats(app, generation).map_or(0, |stats| stats.accepted())
     }
 
     /// Returns how many open requests have had no response head for [`GenerationStats::UNANSWERED_AFTER`].
-    #[doc(hidden)]
     pub fn unanswered_requests(&self, app: &str, generation: u64) -> u64 {
         self.0.state().stats(app, generation).map_or(0, |stats| stats.unanswered(tokio::time::Instant::now()))
-    }
-
-    /// Returns the traffic stats of one version (generation) of an app's configuration, like
-    /// [`Proxy::generation_stats`], but without the requests that were served from the cache.
-    pub fn forwarded_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
-        Some(self.0.state().stats(app, generation)?.sum_forwarded())
     }
 
     /// Returns the traffic counters of all running config generations, each with its app name and generation number.
@@ -887,7 +866,6 @@ impl Proxy {
     }
 
     /// For tests: returns how many accept tasks died and were started again.
-    #[doc(hidden)]
     pub fn listener_restarts(&self) -> u64 {
         self.0.shared.listener_restarts.load(Relaxed)
     }

@@ -49,7 +49,6 @@ mod known_healthy;
 mod last_known;
 mod life_cycle;
 mod lineage;
-#[doc(hidden)]
 pub mod one_shot;
 mod outlier;
 pub(crate) mod pool;
@@ -63,7 +62,6 @@ mod weighted_index;
 pub(crate) mod worker_apps;
 
 pub(crate) use pool_task::health_check_transport;
-#[doc(hidden)]
 pub use resolve::{DnsProbe, connect_allowed};
 pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from, resolve_host};
@@ -402,12 +400,12 @@ impl EndpointStatus {
 
 /// The context of an upstream pool: its name, its app, and the proxy's zone and number of worker threads.
 #[derive(Clone, Copy, Debug)]
-pub struct PoolContext<'a> {
-    pub app: &'a str,
-    pub pool: &'a str,
-    pub zone: Option<&'a str>,
+pub(crate) struct PoolContext<'a> {
+    pub(crate) app: &'a str,
+    pub(crate) pool: &'a str,
+    pub(crate) zone: Option<&'a str>,
     /// Number of worker threads that load balance over the upstream pool.
-    pub workers: usize,
+    pub(crate) workers: usize,
 }
 
 /// Overrides of the configured weights, keyed by the target as the user wrote it or by the address of one of its

@@ -4,7 +4,7 @@
 //! The stored form, which the digest covers, has complete tables: a pool's `check` is all that applies to that pool. The
 //! API uses the written form, as files do, in which such a table has only what differs from the app's.
 
-use crate::{AppSpec, Format, document::Node, inherit, mask, migration, parse};
+use crate::{AppSpec, Format, Override, document::Node, inherit, mask, migration, parse};
 
 /// The text could not be parsed as an app spec. Private keys and password hashes are masked in the message.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,9 @@ impl AppSpec {
     pub(crate) fn to_document(&self) -> Node {
         let mut spec = self.clone();
         for route in &mut spec.route {
-            route.cache_rules.key = self.cache_key(route);
+            if let Override::Set(cache) = &mut route.cache {
+                cache.inherit_key(self.cache.as_ref());
+            }
         }
         let mut document = Node::from_json(&spec.to_stored());
         inherit::omit_inherited(&mut document);

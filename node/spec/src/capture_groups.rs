@@ -4,7 +4,7 @@ use regex::bytes::Regex;
 
 /// A segment of a template string: literal text, or a reference to a regex capture group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TextPart<'a> {
+pub(crate) enum TextPart<'a> {
     Literal(&'a str),
     /// A reference to a regex capture group, by its number.
     Group(usize),
@@ -13,7 +13,7 @@ pub enum TextPart<'a> {
 /// Splits a template string into literal text and references to capture groups of the regex `pattern`: `$1` to `$9`,
 /// `${NUMBER}` and `${NAME}`. Anything else is literal. If the template contains a space, it may be prose in which `$5`
 /// is a price, so only the forms with braces are recognized.
-pub fn split_at_groups<'a>(text: &'a str, pattern: &Regex) -> Vec<TextPart<'a>> {
+pub(crate) fn split_at_groups<'a>(text: &'a str, pattern: &Regex) -> Vec<TextPart<'a>> {
     let group = |name: &str| match name.parse::<usize>() {
         Ok(number) => (1..pattern.captures_len()).contains(&number).then_some(number),
         Err(_) => pattern.capture_names().position(|known| known == Some(name)),

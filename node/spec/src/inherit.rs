@@ -4,7 +4,7 @@
 //! parsed or stored spec has complete tables, and [`omit_inherited`] turns it back into what an author would write.
 
 use crate::{
-    Balance, Check, Listen, Policy, Pool, Route,
+    Check, Listen, Policy, Pool, Route,
     decode::decode,
     document::{Entry, Node, Value},
     table::{Field, Inheritance, Table as _},
@@ -140,7 +140,7 @@ fn applies(table: &Field, key: &str, own: &Node, app: &Node) -> bool {
             Some(_) | None => true,
         },
         "balance" => match text(own, "policy").filter(|own| Some(*own) != text(app, "policy")) {
-            Some(Balance::FAILOVER) => false,
+            Some(policy) if policy == Policy::Failover.name() => false,
             Some(policy) if key == "hash_on" => Policy::parse(policy).is_some_and(|it| it.is_hashing()),
             Some(_) => !["per_datagram", "failback"].contains(&key),
             None => true,

@@ -11,9 +11,7 @@ mod name;
 mod resource;
 mod spec;
 mod table;
-#[doc(hidden)]
 pub mod template;
-#[doc(hidden)]
 pub mod tls_algorithms;
 mod units;
 mod wasm;
@@ -56,17 +54,14 @@ pub mod fuzz;
 
 pub use bundle::{BundleId, Upload};
 pub use canonical::MalformedSpec;
-pub use capture_groups::{TextPart, split_at_groups};
+pub(crate) use capture_groups::{TextPart, split_at_groups};
 pub use diagnostic::{Diagnostic, ROUTE_ORDER, explain};
 pub use discovery::{ConsulService, KubernetesPort, KubernetesService};
 pub use document::{Format, parse_untyped_yaml};
 pub use effective_policy::{EffectiveSetting, Level};
 pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};
-pub use parse::{
-    FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_all, parse_specs,
-    parse_with_files, parse_with_uploads,
-};
+pub use parse::{FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_with_uploads};
 pub use port_sharing::{
     ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, covers, handed_over, is_claim_prefix, port_claims,
     settings_mismatch, split_claim,

@@ -50,9 +50,9 @@ pub fn needs_level_4(spec: &AppSpec) -> bool {
     let mut checks = spec.pool.values().flat_map(|pool| &pool.check).chain([&spec.check]);
     let mut jwts = spec.access_tables().filter_map(|(_, access)| access.jwt.as_ref());
     has_level_4_key(&serde_json::from_slice(&spec.to_stored()).unwrap_or_default())
-        || jwts.any(|jwt| !jwt.other_algorithms.is_empty())
-        || balances.any(|balance| balance.is_failover)
-        || checks.any(|check| check.protocol.is_some())
+        || jwts.any(|jwt| jwt.algorithms.iter().any(|algorithm| !algorithm.is_listed_first()))
+        || balances.any(crate::Balance::is_failover)
+        || checks.any(|check| check.kind.is_dialogue())
         || has_level_4_template(spec)
 }
 

@@ -35,10 +35,11 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     let tls = spec.pool.values_mut().map(|pool| &mut pool.upstream.tls).chain([&mut spec.upstream.tls]);
     probes.chain(tls.flatten().map(|tls| &mut tls.server_name)).flatten().for_each(normalize_host);
     spec.cors.iter_mut().for_each(normalize_cors);
-    spec.cache_rules.key.mark_declined(&CacheKey::default());
+    spec.cache.iter_mut().for_each(|cache| cache.key.mark_declined(&CacheKey::default()));
+    let app_key = spec.cache.as_ref().map(|cache| cache.key.clone()).unwrap_or_default();
     for route in &mut spec.route {
-        if let Override::Set(_) = route.cache {
-            route.cache_rules.key.mark_declined(&spec.cache_rules.key);
+        if let Override::Set(cache) = &mut route.cache {
+            cache.key.mark_declined(&app_key);
         }
         if let Override::Set(cors) = &mut route.cors {
             normalize_cors(cors);
@@ -94,7 +95,7 @@ fn normalize_check(check: &mut Check, is_udp: bool) {
     check.kind = match check.kind {
         CheckKind::Auto if !is_udp && !check.body.is_empty() => CheckKind::Http,
         // Unless every port is UDP, `auto` already means a TCP check.
-        CheckKind::Tcp if !is_udp && check.protocol.is_none() => CheckKind::Auto,
+        CheckKind::Tcp if !is_udp => CheckKind::Auto,
         kind => kind,
     };
     check.host.iter_mut().for_each(normalize_host);

@@ -131,7 +131,7 @@ impl<'a> Paths<'a> {
         if let Some(source) = &matches.path_regex {
             return Self::of_regex(source);
         }
-        let prefixes = matches.path_prefixes().map(|prefix| Literal::prefix(prefix));
+        let prefixes = matches.path_prefix.iter().map(|prefix| Literal::prefix(prefix));
         let all = Vec::from_iter(matches.path.iter().map(|path| Literal::exact(path)).chain(prefixes));
         Self::Literal(if all.is_empty() { vec![Literal::prefix("/")] } else { all })
     }

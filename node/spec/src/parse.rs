@@ -78,35 +78,19 @@ pub type Modules = BTreeMap<ModuleDigest, Arc<[u8]>>;
 /// the wrong type or structure, all of those are reported. Otherwise, all semantic validation errors and all conflicts
 /// between the apps are reported.
 pub fn parse(text: &str, format: Format) -> Result<Vec<AppSpec>, Vec<Diagnostic>> {
-    parse_all(&[Source { name: "", text, format }]).map_err(|errors| errors.into_iter().flatten().collect())
+    let read_file =
+        |_, _: &str, _| Err("only the `flotilla` CLI can read files referenced by a spec".to_owned());
+    let pack = |_, _: &str| Err("only the `flotilla` CLI can upload a directory".to_owned());
+    parse_with_uploads(&[Source { name: "", text, format }], &read_file, &pack)
+        .map(|specs| specs.apps)
+        .map_err(|errors| errors.into_iter().flatten().collect())
 }
 
-/// Parses the app specs in several source files that will be applied together, in order. On failure, returns a list of
-/// diagnostics for each file.
-pub fn parse_all(sources: &[Source<'_>]) -> Result<Vec<AppSpec>, Vec<Vec<Diagnostic>>> {
-    parse_specs(sources).map(|specs| specs.apps)
-}
-
-/// Parses several spec files like [`parse_all`], and also returns their region-wide settings, such as those for ACME.
-pub fn parse_specs(sources: &[Source<'_>]) -> Result<Specs, Vec<Vec<Diagnostic>>> {
-    parse_with_files(sources, &|_, _, _| {
-        Err("only the `flotilla` CLI can read files referenced by a spec".to_owned())
-    })
-}
-
-/// Like [`parse_specs`], but also loads the files that the specs refer to. `read_file` is called with the index of the
-/// source, the file name as written there, and the maximum size in bytes; its error explains why the file could not be
-/// read.
-pub fn parse_with_files(
-    sources: &[Source<'_>],
-    read_file: &dyn Fn(usize, &str, usize) -> FileRead,
-) -> Result<Specs, Vec<Vec<Diagnostic>>> {
-    parse_with_uploads(sources, read_file, &|_, _| {
-        Err("only the `flotilla` CLI can upload a directory".to_owned())
-    })
-}
-
-/// Like [`parse_with_files`], but also replaces each directory of `files.upload` by the bundle that `pack` makes of it.
+/// Parses several files that will be applied together, with their region-wide settings. On failure, returns the diagnostics
+/// of each file.
+///
+/// `read_file` loads a file that a spec names, given the index of the source, the name as written, and the maximum size in
+/// bytes. `pack` makes the bundle that replaces a directory of `files.upload`.
 pub fn parse_with_uploads(
     sources: &[Source<'_>],
     read_file: &dyn Fn(usize, &str, usize) -> FileRead,

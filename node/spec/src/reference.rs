@@ -41,10 +41,10 @@ mod tests {
 
     fn read(lines: &[&str]) -> Result<File, Vec<DecodeError>> {
         let mut file: File = decode(&Node::parse(&lines.join("\n"), Format::Toml).unwrap())?;
-        // A default and an explicit hour differ by a millisecond.
+        // These two are stored even with their default.
         for app in &mut file.app {
-            app.timeouts.response_header = Duration::from_secs(app.timeouts.response_header.as_secs());
-            app.balance.panic_threshold = app.balance.effective_panic_threshold();
+            app.timeouts.response_header.take_if(|timeout| *timeout == Duration::from_secs(3600));
+            app.balance.panic_threshold.take_if(|percent| *percent == 0);
         }
         Ok(file)
     }

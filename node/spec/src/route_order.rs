@@ -137,7 +137,8 @@ fn serves_content(route: &Route) -> bool {
 /// Whether any client can make a request for any path match the route.
 fn is_chosen_by_clients(Route { matches, .. }: &Route) -> bool {
     let mut values = matches.headers.values().chain(matches.query.values()).peekable();
-    [&matches.path, &matches.path_prefix, &matches.path_regex, &matches.expr].iter().all(|it| it.is_none())
+    [&matches.path, &matches.path_regex, &matches.expr].iter().all(|it| it.is_none())
+        && matches.path_prefix.is_empty()
         && values.peek().is_some()
         && !values.any(|value| matches!(value, ValueMatch::Exact(value) if is_reference(value)))
 }

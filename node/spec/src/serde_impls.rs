@@ -12,8 +12,8 @@ use serde::{
 
 use crate::{decode::STRING_NEWTYPE, spec::*, wasm};
 
-pub(crate) mod balance;
-pub(crate) mod check;
+mod balance;
+mod check;
 pub(crate) mod jwt;
 mod listen;
 mod log;
@@ -100,18 +100,6 @@ pub(crate) fn one_or_list<'a, T>(items: impl IntoIterator<Item = &'a T>) -> OneO
         items if items.len() == 1 => OneOrList::One(items[0]),
         items => OneOrList::List(items),
     }
-}
-
-/// Reads a key whose released field holds only one value.
-pub(crate) fn first_and_rest<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<(Option<T>, Vec<T>), D::Error> {
-    let mut items = one_or_more(deserializer)?.into_iter();
-    Ok((items.next(), items.collect()))
-}
-
-pub(crate) fn as_one_list<'a, T>(first: &'a Option<T>, rest: &'a [T]) -> OneOrList<'a, T> {
-    one_or_list(first.iter().chain(rest))
 }
 
 pub(crate) fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Certificate>, D::Error> {

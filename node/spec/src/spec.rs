@@ -164,10 +164,8 @@ pub struct AppSpec {
     #[setting(table, on = Http)]
     pub cors: Option<Cors>,
     /// HTTP cache in each node's memory; off without this table.
-    #[setting(table = CacheTable, on = Http, read = CacheTable::read_option, write = CacheTable::write_option)]
+    #[setting(table, on = Http)]
     pub cache: Option<Cache>,
-    #[setting(rest)]
-    pub cache_rules: CacheRules,
     /// Response compression; off without this table.
     #[setting(table, on = Http)]
     pub compression: Option<Compression>,

@@ -16,18 +16,18 @@
 //! | `no_default` | The parser requires the key |
 //! | `always_written` | The key is stored even with its default |
 //! | `range = MIN..=MAX` | For [`Table::check_ranges`] |
-//! | `table` | The field's type is a table, or an option, list or map of one. `table = TYPE` names another that declares its keys |
+//! | `table` | The field's type is a table, or an option, list or map of one |
 //! | `route`, `pool` | The key may also stand there |
 //! | `key`, `alias` | The name in a spec if it is not the field's, and another that is accepted |
 //! | `read`, `write` | Functions for serde, if the type does not determine the written form |
-//! | `rest` | The field continues the previous one, whose released type is too narrow |
+//! | `one_or_more` | The field is a list, and a single item is written without brackets |
 //!
 //! Any other option calls the method of [`Field`] that has its name.
 //!
 //! | In `#[table]` | Meaning |
 //! |---|---|
 //! | `short_form` | `serde_impls` has the serde traits, which fall back to `deserialize` and `serialize_table` |
-//! | `route = NAME`, `pool = NAME` | Declares the struct with the keys that may stand there and, unless the table has a `rest`, its `resolve` |
+//! | `route = NAME`, `pool = NAME` | Declares the struct with the keys that may stand there and, unless one is `one_or_more`, its `resolve` |
 
 use std::time::Duration;
 
@@ -72,6 +72,7 @@ pub(crate) struct Manual {
     pub note: &'static str,
     pub is_required: bool,
     pub is_override: bool,
+    pub is_one_or_more: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -107,6 +108,7 @@ impl Field {
             note: "",
             is_required: false,
             is_override: false,
+            is_one_or_more: false,
         };
         let (protocols, instead, inheritance) = (None, None, None);
         Self { key, ty, fields: &[], protocols, instead, inheritance, manual }
@@ -140,7 +142,7 @@ impl Field {
         Self { manual: Manual { alias, ..self.manual }, ..self }
     }
 
-    /// The default in TOML, if the real one is a sentinel or reads badly.
+    /// The default in TOML, if the real one is unset or reads badly.
     pub(crate) const fn shown_default(self, shown_default: &'static str) -> Self {
         Self { manual: Manual { shown_default, ..self.manual }, ..self }
     }
@@ -172,6 +174,10 @@ impl Field {
 
     pub(crate) const fn overrides(self) -> Self {
         Self { manual: Manual { is_override: true, ..self.manual }, ..self }
+    }
+
+    pub(crate) const fn one_or_more(self) -> Self {
+        Self { manual: Manual { is_one_or_more: true, ..self.manual }, ..self }
     }
 
     /// Whether the nested tables have names that the user chooses.

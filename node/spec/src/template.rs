@@ -2,7 +2,7 @@
 
 use regex::bytes::Regex;
 
-use crate::{LogField, LogValue, TextPart, claim_name, find_placeholders, split_at_groups};
+use crate::{LogField, TextPart, claim_name, find_placeholders, split_at_groups};
 
 /// A property of the request or its connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,8 +140,7 @@ impl LogPart {
         let name = &written[1..written.len() - 1];
         let time = |suffix, unit| Some(Self::Time(Interval::parse(name.strip_suffix(suffix)?)?, unit));
         // A field also has a value in a TCP session, but `path` has the query.
-        let field =
-            |name| LogField::parse(name).filter(|field| field.value() != LogValue::Path).map(Self::Field);
+        let field = |name| LogField::parse(name).filter(|field| *field != LogField::Path).map(Self::Field);
         match name {
             "time_local" => Some(Self::TimeLocal),
             "connection" => Some(Self::Connection),

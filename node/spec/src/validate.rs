@@ -107,7 +107,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     validate_limits(limits, &mut findings);
     fleet_limits::validate(spec, &mut findings);
     if !protocols::has(spec, &[Protocol::Http])
-        && limits.rates().any(|rate| matches!(rate.key, RateKey::Header(_)))
+        && limits.rate.iter().any(|rate| matches!(rate.key, RateKey::Header(_)))
     {
         findings
             .add(
@@ -281,8 +281,10 @@ fn validate_timeouts(timeouts: &Timeouts, findings: &mut Findings) {
     let Timeouts { response_header, request, .. } = timeouts;
     timeouts.check_ranges("timeouts", findings);
     // Only an explicit value can conflict: with the default, a shorter `request` timeout simply expires first.
-    let is_explicit = *response_header != Timeouts::default().response_header;
-    if is_explicit && !request.is_zero() && response_header > request {
+    if let Some(response_header) = response_header
+        && !request.is_zero()
+        && response_header > request
+    {
         let message = format!(
             "`response_header` ({}) is longer than `request` ({}), which ends the request first",
             format_duration(*response_header),
@@ -300,7 +302,7 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
     }
     limits.check_ranges("limits", findings);
     resilience::concurrency_limits(limits.target_soft, limits.target_hard, findings);
-    resilience::rate_limits(&limits.rates().collect::<Vec<_>>(), findings);
+    resilience::rate_limits(&limits.rate, findings);
 }
 
 /// Checks that an app or route that buffers request bodies has a body size limit, and that the limit is small enough

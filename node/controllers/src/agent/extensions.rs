@@ -79,7 +79,8 @@ pub fn required_by(spec: &AppSpec) -> Vec<String> {
             | Policy::RoundRobin
             | Policy::Maglev
             | Policy::RingHash
-            | Policy::Rendezvous => None,
+            | Policy::Rendezvous
+            | Policy::Failover => None,
         });
     let layers = spec.layers.iter().map(|name| layer(name));
     let targets = spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));

@@ -23,5 +23,3 @@ pub fn check_keys(trust: &Trust, app: &App) -> Result<(), String> {
     }
     Ok(())
 }
-
-pub use check_keys as check_app_keys;

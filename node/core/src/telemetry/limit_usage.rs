@@ -15,7 +15,7 @@ const TOP_KEYS: usize = 10;
 
 /// Returns the rate and concurrency limits of the apps that this node serves, with their usage on this node.
 pub fn local(proxy: &Proxy) -> Vec<Limit> {
-    proxy.limit_usage().into_iter().filter_map(to_pb).collect()
+    proxy.limit_usage().into_iter().map(to_pb).collect()
 }
 
 /// Adds up the usage of each rate or concurrency limit over several nodes. The result is sorted by app, kind of limit
@@ -53,7 +53,7 @@ fn sum_over_nodes(nodes: &[Limit]) -> Limit {
     }
 }
 
-fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
+fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Limit {
     let scope = match scope {
         LimitScope::Node => state::LimitScope::Node,
         LimitScope::Fleet => state::LimitScope::Fleet,
@@ -71,7 +71,7 @@ fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
         leased: leased.unwrap_or(0) as u64,
         ..base
     };
-    Some(match kind {
+    match kind {
         LimitKind::Rate(rate) => Limit {
             period_ms: u64::try_from(rate.per.as_millis()).unwrap_or(u64::MAX),
             dry_run: rate.is_dry_run,
@@ -92,8 +92,7 @@ fn to_pb(LimitUsage { app, scope, limit, kind }: LimitUsage) -> Option<Limit> {
                 .collect(),
             ..base(state::LimitKind::MaxConnectionsPerIp, String::new())
         },
-        _ => return None,
-    })
+    }
 }
 
 #[cfg(test)]

@@ -191,7 +191,7 @@ fn a_session_ends_with_a_passed_id_token_that_cannot_be_renewed() {
         (Some("r"), Some(577), 607, RefreshDue),
         (Some("r"), Some(607), 607, Expired),
     ] {
-        // The session began on version 0.4, and before the token was passed on.
+        // The cookie lacks `received_at`, and dates from before the token was passed on.
         let login = Session::new(String::new(), tokens(refresh_token), &settings(), 7);
         let mut session = Session { received_at: 0, ..login };
         if let Some(time) = refreshed_at {

@@ -210,7 +210,6 @@ pub struct Attempt<'a> {
 
 /// What was sent and received in one upstream attempt of a traced request.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct AttemptDetails {
     /// The span id that the target received as the parent id in `traceparent`; `None` if the request was not sent.
     pub span_id: Option<SpanId>,

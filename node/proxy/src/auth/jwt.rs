@@ -3,7 +3,6 @@
 
 use flotilla_http::head::{Head, protected::is_same_variable};
 use flotilla_oidc::jwt::{Jwt, KeySet, ParseError, SignatureError};
-use flotilla_spec::JwtAlgorithm;
 use serde::Deserialize;
 
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
@@ -91,15 +90,7 @@ pub(crate) fn verify_token(
     if jwt.media_type().is_some_and(|name| NON_ACCESS_TYPES.contains(&name.as_str())) {
         return Err(JwtError::Type);
     }
-    let others = config.other_algorithms.iter().map(|algorithm| algorithm.name());
-    if !config
-        .algorithms
-        .iter()
-        .copied()
-        .map(algorithm_name)
-        .chain(others)
-        .any(|name| name == jwt.algorithm())
-    {
+    if !config.algorithms.iter().any(|algorithm| algorithm.name() == jwt.algorithm()) {
         return Err(JwtError::Algorithm);
     }
     let claims = || check_claims(&jwt.claims().ok_or(JwtError::Malformed)?, config, now);
@@ -147,15 +138,6 @@ fn check_claims(claims: &Claims, config: &flotilla_spec::Jwt, now: f64) -> Resul
         return Err(JwtError::Audience);
     }
     Ok(())
-}
-
-fn algorithm_name(algorithm: JwtAlgorithm) -> &'static str {
-    match algorithm {
-        JwtAlgorithm::Rs256 => "RS256",
-        JwtAlgorithm::Es256 => "ES256",
-        JwtAlgorithm::EdDsa => "EdDSA",
-        JwtAlgorithm::Hs256 => "HS256",
-    }
 }
 
 #[cfg(test)]

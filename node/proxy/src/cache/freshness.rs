@@ -142,7 +142,7 @@ impl RequestTraits {
 /// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
 /// must not be stored, or could never be served.
 pub(crate) fn evaluate(
-    (config, lifetimes): (&Cache, &[StatusLifetime]),
+    config: &Cache,
     credential_headers: &CredentialHeaders,
     request: RequestTraits,
     response: &Head,
@@ -154,7 +154,7 @@ pub(crate) fn evaluate(
     }
     let has_status = |(from, to): &(u16, u16)| (*from..=*to).contains(&response.status());
     let status_ttl =
-        lifetimes.iter().find(|one| one.status.iter().any(has_status)).map(|one| millis(one.ttl));
+        config.lifetime.iter().find(|one| one.status.iter().any(has_status)).map(|one| millis(one.ttl));
     let date = first_date(response, b"date").unwrap_or(arrival.unix_seconds);
     let explicit = if directives.no_cache { Some(0) } else { explicit_lifetime(&directives, response, date) };
     let lifetime = match explicit {
@@ -312,7 +312,7 @@ mod tests {
             (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         let arrival = Arrival { unix_seconds: parse_date(DATE.as_bytes()).unwrap(), delay: 0 };
-        evaluate((&Cache::default(), &[]), &CredentialHeaders::default(), request, &head, arrival)
+        evaluate(&Cache::default(), &CredentialHeaders::default(), request, &head, arrival)
     }
 
     #[track_caller]
@@ -420,8 +420,7 @@ mod tests {
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         for (since_date, delay, age) in [(0, 9_000, Some(1_000)), (9, 9_000, Some(1_000)), (9, 0, None)] {
             let (config, arrival) = (Cache::default(), Arrival { unix_seconds: date + since_date, delay });
-            let freshness =
-                evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
+            let freshness = evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
             assert_eq!(freshness.map(|it| it.initial_age), age, "{since_date} {delay}");
         }
     }
@@ -438,17 +437,15 @@ mod tests {
             for (unix_seconds, delay) in [(date, 0), (date, 999), (date + 1, 1)] {
                 let arrival = Arrival { unix_seconds, delay };
                 let with = |config: Cache| {
-                    evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival)
-                        .unwrap()
+                    evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap()
                 };
                 let fixed =
                     with(Cache { default_ttl: setting, stale_if_unreachable: setting, ..Cache::default() });
                 let derived = with(Cache { heuristic_max: setting, ..Cache::default() });
-                let mut lifetime: StatusLifetime =
-                    serde_json::from_str(r#"{"status":[200],"ttl":"1s"}"#).unwrap();
-                lifetime.ttl = setting;
-                let config = (&Cache::default(), &[lifetime][..]);
-                let own = evaluate(config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap();
+                let own = with(Cache {
+                    lifetime: vec![StatusLifetime { status: vec![(200, 200)], ttl: setting }],
+                    ..Cache::default()
+                });
                 let [fixed_ttl, own_ttl] = [&fixed, &own].map(|it| it.lifetime - it.initial_age);
                 let times = [fixed_ttl, own_ttl, fixed.if_unreachable, derived.lifetime];
                 assert_eq!(times.map(Duration::from_millis), [setting; 4]);

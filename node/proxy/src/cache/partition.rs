@@ -321,11 +321,7 @@ mod tests {
     fn a_response_is_not_revalidated_while_a_hard_purge_scans_for_it() {
         let app = Caches::new(None, None).of_app(&"web".into());
         let (policy, request, mut key) = (
-            app.policy(
-                Default::default(),
-                (&flotilla_spec::Cache::default(), &Default::default()),
-                Arc::default(),
-            ),
+            app.policy(Default::default(), &flotilla_spec::Cache::default(), Arc::default()),
             Head::default(),
             Vec::new(),
         );

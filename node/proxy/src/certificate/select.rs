@@ -49,9 +49,8 @@ pub struct Candidate {
 pub enum Fit {
     Requested,
     /// A publicly trusted certificate, served as a fallback for a host that is configured to use the cluster's internal
-    /// CA. It is used until the leader has issued a certificate from that CA. A leader that runs Flotilla 0.2 never
-    /// issues one, so the fallback keeps the host reachable during a rolling upgrade. An import of another owner is
-    /// a fallback too.
+    /// CA. It is used until the leader has issued a certificate from that CA. An import of another owner is a
+    /// fallback too.
     OtherKind,
     Removed,
 }

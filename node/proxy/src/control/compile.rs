@@ -80,7 +80,7 @@ impl RunningPool {
     /// Overrides the load balancing weights of an upstream pool's targets, for new sessions and requests.
     pub(super) fn set_overrides(&self, overrides: &Arc<TargetOverrides>, compiler: &Compiler<'_>) {
         let _runtime_guard = compiler.runtime.enter();
-        let layout = compiler.strategies.layout(self.config.balance.policy.name());
+        let layout = compiler.strategies.layout(self.config.strategy());
         self.upstream.set_overrides(
             overrides,
             &self.config,
@@ -130,7 +130,7 @@ pub(crate) fn check(
     let config = AppSettings::new(app);
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     for (name, pool) in &config.pools {
-        let strategy = pool.balance.policy.name();
+        let strategy = pool.strategy();
         if strategies.get(strategy).is_none() {
             return invalid(format!("pool `{name}`: there is no balance strategy `{strategy}`"));
         }
@@ -222,7 +222,6 @@ pub(crate) fn compile(
         uid,
         config: config.clone().with_pools(BTreeMap::new()),
         router: Arc::clone(router),
-
         pools: pools.collect(),
         users: Arc::new(UserCount::new(compiler.workers)),
         stats: Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
@@ -271,7 +270,7 @@ fn start_pool(
     let upstream = {
         let _runtime_guard = compiler.runtime.enter();
         let context = compiler.pool_context(&config.app, name);
-        let layout = compiler.strategies.layout(pool.balance.policy.name());
+        let layout = compiler.strategies.layout(pool.strategy());
         let (on_change, app) = (Arc::clone(&compiler.on_change), Arc::clone(&config.app));
         let on_change = Arc::new(move |events: &[String]| on_change(&app, events));
         Upstream::start_with(

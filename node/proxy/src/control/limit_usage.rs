@@ -23,7 +23,6 @@ pub struct LimitUsage {
 
 /// The kind of an app's rate limit or concurrency limit, with its current usage on this proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LimitKind {
     Rate(RateUsage),
     /// The app's `max_in_flight` limit on concurrent HTTP requests.

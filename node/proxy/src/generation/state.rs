@@ -92,7 +92,7 @@ impl Generation {
 
     /// Whether this generation can take the sessions of a port of `last`, and would send them to a failover pool.
     fn fails_over_for(&self, port: &PortSettings, last: &Generation) -> bool {
-        let is_failover = |pool: &Pool| pool.config.balance.is_failover;
+        let is_failover = |pool: &Pool| pool.config.balance.is_failover();
         let routes_by_sni = |one: &Generation| {
             one.config.ports.iter().all(|port| port.protocol == Protocol::Tcp) && !one.router.is_empty()
         };

@@ -50,11 +50,9 @@ pub struct GenerationStats {
 
 impl GenerationStats {
     /// How long a request waits for a response head before it counts as unanswered.
-    #[doc(hidden)]
     pub const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
 
     /// Returns the index of the first latency bucket that begins at or above `limit`, or else of the last one.
-    #[doc(hidden)]
     pub fn first_bucket_above(limit: Duration) -> usize {
         (bucket_of(limit) + 1).min(BUCKETS - 1)
     }
@@ -144,10 +142,6 @@ impl SharedStats {
     pub(crate) fn sum(&self) -> GenerationStats {
         let cache_hits = self.cached.iter().map(|counters| counters.requests.load(Relaxed)).sum();
         GenerationStats { cache_hits, ..Self::sum_of(self.forwarded.iter().chain(&self.cached)) }
-    }
-
-    pub(crate) fn sum_forwarded(&self) -> GenerationStats {
-        Self::sum_of(self.forwarded.iter())
     }
 
     fn sum_of<'a>(all: impl Iterator<Item = &'a Counters>) -> GenerationStats {

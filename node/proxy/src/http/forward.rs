@@ -540,7 +540,11 @@ async fn request_layers<C: Downstream>(
 ) -> Result<Option<MiddlewareCall>, ProxyError> {
     let Some(stack) = &exchange.worker_config.local.layers else { return Ok(None) };
     stop_sharing_readings();
-    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
+    deadline.start(
+        &worker.clock,
+        TimeoutKind::Upstream,
+        exchange.policy().timeouts.effective_response_header(),
+    );
     MiddlewareCall::on_request(stack, request, client_info, deadline, &worker.clock).await.map(Some)
 }
 

@@ -68,7 +68,6 @@ pub struct Jitter {
 
 /// When a request may have arrived, on the clock of a [`Jitter`].
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Arrival {
     pub earliest: u64,
     pub now: u64,

@@ -143,7 +143,7 @@ fn service_pool(
     node: &NodeSettings,
 ) -> PoolSettings {
     let tls = tls.and_then(|mut tls| {
-        // A rollout waits for the identity, but an app that version 0.4 has rolled out must start without one.
+        // A rollout waits for the identity, but a stored app may be serving without one, and must start.
         tls.internal &= node.store.get(&app.name.client_identity()).is_some();
         UpstreamTlsSettings::new(app, tls, node)
     });

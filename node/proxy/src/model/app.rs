@@ -43,7 +43,6 @@ pub struct App {
     pub retry: Retry,
     pub cors: Option<Cors>,
     pub cache: Option<Cache>,
-    pub cache_rules: spec::CacheRules,
     pub compression: Option<Compression>,
     pub error_pages: Vec<ErrorPage>,
     pub trace: Option<Trace>,
@@ -145,7 +144,7 @@ impl App {
         let access = AccessSettings::new(spec, None, node, &mut pools);
         let routes = RouteSettings::of_app(spec, node, &mut pools);
         let mut limits = spec.limits.clone();
-        limits.rate.iter_mut().chain(&mut limits.other_rates).for_each(normalize_rate);
+        limits.rate.iter_mut().for_each(normalize_rate);
         Self {
             app: spec.name.as_str().into(),
             generation,
@@ -165,7 +164,6 @@ impl App {
             retry: spec.retry.clone(),
             cors: spec.cors.clone(),
             cache: spec.cache.clone(),
-            cache_rules: spec.cache_rules.clone(),
             compression: spec.compression.clone(),
             error_pages: spec.error_page.clone(),
             trace: spec.trace.clone(),

@@ -13,7 +13,6 @@ use crate::{certificate::store::Store, domains::Domains};
 
 /// What an app spec leaves to the machine that serves it. The default directories are relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeSettings {
     /// Replaces the wildcard address of listeners; `None` keeps the wildcard.
     pub traffic_address: Option<IpAddr>,
@@ -21,7 +20,6 @@ pub struct NodeSettings {
     pub certificates: PathBuf,
     pub store: Store,
     /// Those of the proxy that will serve the app.
-    #[doc(hidden)]
     pub domains: Domains,
     /// Authenticates sticky session cookies.
     pub sticky_key: StickyKey,

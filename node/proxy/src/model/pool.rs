@@ -47,7 +47,7 @@ impl Default for PoolSettings {
         Self {
             targets: Vec::new(),
             resolve: Resolve::default(),
-            balance: Balance { panic_threshold: 0, ..Balance::default() },
+            balance: Balance::default(),
             sticky_cookie: None,
             outlier: Outlier::default(),
             breaker: None,
@@ -76,7 +76,14 @@ impl PoolSettings {
             CheckKind::Auto if app.is_udp_pool(pool.name) => check.kind = CheckKind::Udp,
             CheckKind::Auto => check.kind = CheckKind::Tcp,
             CheckKind::Http => check.host = check.host.or_else(|| host.clone()),
-            CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::None => {}
+            CheckKind::Tcp
+            | CheckKind::Udp
+            | CheckKind::Grpc
+            | CheckKind::None
+            | CheckKind::Postgres
+            | CheckKind::Mysql
+            | CheckKind::Redis
+            | CheckKind::Smtp => {}
         }
         let mut check_headers = Vec::from_iter(take(&mut check.headers));
         check_headers.iter_mut().for_each(|(_, value)| node.resolve_secret(value));
@@ -85,7 +92,7 @@ impl PoolSettings {
         let own_check_tls =
             check.tls.resolve(None).and_then(|tls| UpstreamTlsSettings::new(app, tls.clone(), node));
         let mut outlier = pool.outlier.clone();
-        if pool.balance.is_failover {
+        if pool.balance.is_failover() {
             outlier.consecutive_failures = 0;
         }
         if !pool.has_host_per_target() {
@@ -93,7 +100,7 @@ impl PoolSettings {
         }
         let tls = upstream.tls.take().and_then(|tls| UpstreamTlsSettings::new(app, tls, node));
         let mut balance = Balance {
-            panic_threshold: pool.balance.effective_panic_threshold(),
+            panic_threshold: pool.balance.panic_threshold.filter(|percent| *percent > 0),
             sticky_cookie: None,
             ..pool.balance.clone()
         };
@@ -113,6 +120,11 @@ impl PoolSettings {
             limits: pool.limits.clone(),
             auth_service: None,
         }
+    }
+
+    /// The name of the pool's entry in [`Strategies`](crate::Strategies). Failover leaves it one target to pick.
+    pub(crate) fn strategy(&self) -> &str {
+        if self.balance.is_failover() { "p2c" } else { self.balance.policy.name() }
     }
 
     /// The `Host` header for all targets, unless the client's is forwarded.

@@ -91,24 +91,25 @@ impl RouteSettings {
     fn new(app: &AppSpec, mut route: Route, access: AccessSettings, node: &NodeSettings) -> Self {
         route.access = spec::Access { inherit: route.access.inherit, ..Default::default() };
         route.exempt_from.clear();
-        route.cache_rules.key = app.cache_key(&route);
+        if let Override::Set(cache) = &mut route.cache {
+            cache.inherit_key(app.cache.as_ref());
+        }
         route.timeout = route.timeout.or(route.timeouts.request);
         route.log.take_if(|is_logged| *is_logged);
         route.limits.rate.iter_mut().for_each(normalize_rate);
         // With a cache policy of its own, no ambiguous path can reach another route's pages through it.
         if let (true, Override::Inherit, Some(cache)) = (route.share_cache, &route.cache, &app.cache) {
-            (route.cache, route.cache_rules) = (Override::Set(cache.clone()), app.cache_rules.clone());
+            route.cache = Override::Set(cache.clone());
         }
         let matches = &mut route.matches;
         matches.host.iter_mut().for_each(|host| host.make_ascii_lowercase());
-        let first = (matches.path.take().map(PathMatch::Exact))
-            .or(matches.path_prefix.take().map(PathMatch::Prefix))
-            .or(matches.path_regex.take().map(PathMatch::Regex));
-        let others = take(&mut matches.other_path_prefixes).into_iter().map(PathMatch::Prefix);
+        let mut paths = Vec::from_iter(matches.path.take().map(PathMatch::Exact));
+        paths.extend(take(&mut matches.path_prefix).into_iter().map(PathMatch::Prefix));
+        paths.extend(matches.path_regex.take().map(PathMatch::Regex));
         let [headers, query] = [take(&mut matches.headers), take(&mut matches.query)]
             .map(|values| values.into_iter().map(|(name, value)| FieldMatch { name, value }).collect());
         Self {
-            paths: first.into_iter().chain(others).collect(),
+            paths,
             headers,
             query,
             closes: route.respond.as_ref().is_some_and(|respond| respond.close),
@@ -214,7 +215,7 @@ impl RouteSettings {
                 .into_iter()
                 .chain(add_prefix)
                 .chain([replace])
-                .chain(&self.spec.cache_rules.key.template),
+                .chain(self.spec.cache.resolve(None).and_then(|cache| cache.key.template.as_ref())),
         )
     }
 }

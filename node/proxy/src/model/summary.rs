@@ -183,7 +183,12 @@ fn headers_set_by(access: &AccessSettings) -> impl Iterator<Item = &String> {
 
 fn login_claims(app: &App, routes: &[RouteSettings]) -> BTreeSet<(String, String)> {
     let mut claims = BTreeSet::new();
-    let of_app = || app.log.iter().flat_map(|log| &log.spec.template).chain(&app.cache_rules.key.template);
+    let of_app = || {
+        app.log
+            .iter()
+            .flat_map(|log| &log.spec.template)
+            .chain(app.cache.iter().flat_map(|cache| &cache.key.template))
+    };
     let mut add = |access: &AccessSettings, texts: &mut dyn Iterator<Item = &String>| {
         let Some(oidc) = &access.oidc else { return };
         let placeholders = texts.flat_map(|text| flotilla_spec::find_placeholders(text));

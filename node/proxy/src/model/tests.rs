@@ -335,7 +335,6 @@ fn every_field_of_a_route_is_translated() {
         &[20_001, 81, 20_003],
         None,
     );
-
     let redirects: Vec<_> = app.ports.iter().map(PortSettings::redirect_https).collect();
     assert_eq!(redirects, [Some(20_003), Some(8443), None]);
     let types = vec!["text/html".to_owned()];

@@ -13,7 +13,6 @@ use crate::{domains::Domains, rules::virtual_hosts::HostClaim};
 
 /// The owner of a [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Claimant {
     /// An app, which need not run on this proxy. It owns its claims for its group, if it has one.
     App(Arc<str>),
@@ -57,7 +56,6 @@ impl Claim {
     }
 
     /// Stands for all customer domains of an app.
-    #[doc(hidden)]
     pub fn domains_of(app: &str) -> Self {
         Self { host: HostClaim::Domains(app.into()), reserved_on: None }
     }

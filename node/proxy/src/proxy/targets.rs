@@ -16,7 +16,6 @@ use crate::{
 
 /// How a proxy uses some targets of an app.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TargetUsage {
     pub is_app_served: bool,
     /// Whether any of them gets new requests and sessions whenever it is healthy.

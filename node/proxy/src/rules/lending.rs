@@ -20,10 +20,8 @@ use crate::{
 };
 
 /// The versions of each app that serve or have ended recently, the newest first.
-#[doc(hidden)]
 pub type Lenders = BTreeMap<String, Vec<Lender>>;
 
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct Lender {
     pub version: Arc<LendingVersion>,
@@ -32,7 +30,6 @@ pub struct Lender {
 }
 
 /// The routes of a generation that this node may never have run.
-#[doc(hidden)]
 pub struct LendingVersion {
     generation: u64,
     spec: Arc<AppSpec>,

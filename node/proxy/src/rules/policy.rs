@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_spec::{CacheRules, Compression, ErrorPage, Override, Rate, Retry, Timeouts};
+use flotilla_spec::{Compression, ErrorPage, Override, Rate, Retry, Timeouts};
 
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
@@ -143,7 +143,7 @@ impl Policies {
                 .filter(|_| !has_connection_wide_access(config))
                 .into_iter()
                 .collect(),
-            rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
+            rate_limits: config.limits.rate.iter().map(|rate| builder.rate_limiter("", rate)).collect(),
             auth: builder.auth(&config.access)?.into_iter().collect(),
             needs_access_phase: false,
             max_body_bytes: config.limits.max_body_size,
@@ -155,7 +155,7 @@ impl Policies {
             timeouts: config.timeouts.clone(),
             retry: config.retry.clone(),
             cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
-            cache: builder.cache(config.cache.as_ref(), &config.cache_rules),
+            cache: builder.cache(config.cache.as_ref()),
             shares_cache: false,
             compression: config.compression.clone(),
             is_logged: true,
@@ -174,7 +174,7 @@ impl Policies {
         }
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
         let gets_foreign_logins = logins.is_none() && has_path_prefix(config);
-        let timeouts = Timeouts { response_header: Duration::ZERO, ..app.timeouts.clone() };
+        let timeouts = Timeouts { response_header: Some(Duration::ZERO), ..app.timeouts.clone() };
         let retry = Retry { per_try_timeout: Duration::ZERO, ..app.retry.clone() };
         let auth_service = (config.summary.has_auth_service || !config.filters.is_empty())
             .then(|| Box::new(Policy { timeouts, retry, ..app.clone() }));
@@ -280,7 +280,7 @@ impl Builder<'_> {
             },
             cache: match &own.cache {
                 Override::Inherit => app.cache.clone(),
-                cache => self.cache(cache.resolve(None), &own.cache_rules),
+                cache => self.cache(cache.resolve(None)),
             },
             shares_cache: own.share_cache,
             compression: own.compression.resolve(app.compression.as_ref()).cloned(),
@@ -288,10 +288,10 @@ impl Builder<'_> {
         })
     }
 
-    fn cache(&self, config: Option<&flotilla_spec::Cache>, rules: &CacheRules) -> Option<Arc<CachePolicy>> {
+    fn cache(&self, config: Option<&flotilla_spec::Cache>) -> Option<Arc<CachePolicy>> {
         Some(self.app_cache.as_ref()?.policy(
             self.config.summary.cache_scope,
-            (config?, rules),
+            config?,
             Arc::clone(&self.credential_headers),
         ))
     }

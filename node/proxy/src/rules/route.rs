@@ -251,7 +251,7 @@ impl Router {
     pub(crate) fn for_app(config @ App { routes, .. }: &App) -> Result<Self, CompileError> {
         let pools: Vec<String> = config.pools.keys().cloned().collect();
         let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
-        let is_limited_by_route = config.limits.rates().any(|rate| rate.key == RateKey::Route);
+        let is_limited_by_route = config.limits.rate.iter().any(|rate| rate.key == RateKey::Route);
         let enabled = config.filters.iter().filter(|filter| filter.spec.enabled);
         let filters = Vec::from_iter(enabled.map(|filter| filter.spec.name.clone()));
         let mut router = Self::new(routes, &pools, form, &filters)?;

@@ -81,7 +81,7 @@ impl Resolver {
             domains: config.domains.clone(),
             directory,
         };
-        // Version 0.2 served hosts with certificates of any kind. Such an app must still start; its hosts then wait for
+        // A stored app may have only certificates of another kind. It must still start; its hosts then wait for
         // a certificate of the requested kind.
         let has_any_kind = |source_hosts: &StoreHosts| {
             source_hosts

@@ -54,7 +54,6 @@ pub struct Endpoints {
 
 /// An endpoint that a service discovery [`Source`] has found, with the attributes that load balancing uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiscoveredEndpoint {
     pub address: SocketAddr,
     /// The endpoint's share of the traffic, relative to the other endpoints discovered for the same target. The

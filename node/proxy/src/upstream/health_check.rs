@@ -81,7 +81,7 @@ enum Stage {
 
 impl Probe {
     fn has_dialogue(&self) -> bool {
-        self.check.protocol.is_some() || !self.check.steps.is_empty()
+        self.check.kind.is_dialogue() || !self.check.steps.is_empty()
     }
 }
 
@@ -168,14 +168,19 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
     }
     let result = match kind {
         CheckKind::None | CheckKind::Udp => Ok(()),
-        CheckKind::Auto | CheckKind::Tcp if probe.has_dialogue() => {
-            return Ok(dialogue::run(probe, stream, stage).await?.map(Arc::new));
-        }
         // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
-        CheckKind::Auto | CheckKind::Tcp => match tls_params(probe)? {
+        CheckKind::Auto | CheckKind::Tcp if !probe.has_dialogue() => match tls_params(probe)? {
             None => Ok(()),
             Some(tls) => tls_handshake(tls, stream).await.map(drop),
         },
+        CheckKind::Auto
+        | CheckKind::Tcp
+        | CheckKind::Postgres
+        | CheckKind::Mysql
+        | CheckKind::Redis
+        | CheckKind::Smtp => {
+            return Ok(dialogue::run(probe, stream, stage).await?.map(Arc::new));
+        }
         CheckKind::Http => {
             let host = host.clone().unwrap_or_else(|| authority(probe));
             let check =

@@ -61,7 +61,7 @@ pub(super) struct Entry {
     stored: Vec<Row>,
 }
 
-/// Version 0.3 reads these files too, and ignores the last three fields.
+/// A stored file may lack the last three fields.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Row {
     /// The port is 0 for an A or AAAA record.
@@ -253,7 +253,7 @@ mod tests {
         Query::new(target, QueryKind::Source, &Resolve::default())
     }
 
-    /// A file of version 0.3.
+    /// A file without the optional fields.
     const FILE: &str =
         r#"[{"address":"10.0.0.1:80","weight":7,"zone":"a","is_terminating":true,"host":null}]"#;
 

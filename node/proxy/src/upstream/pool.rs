@@ -103,7 +103,7 @@ impl LocalPool {
         strategies: &Strategies,
         apps: Rc<LocalApps>,
     ) -> LocalPool {
-        let balance = strategies.get(pool.config.balance.policy.name());
+        let balance = strategies.get(pool.config.strategy());
         let balance = balance.expect("the strategy was looked up when the generation was compiled");
         let (soft, hard) = pool.config.target_limits(&config.limits);
         let bounds = concurrency_limits.filter(|_| soft > 0 || hard > 0);

@@ -196,7 +196,7 @@ impl PoolTask {
             overrides: Arc::default(),
             log_messages: Vec::new(),
         };
-        if config.balance.is_failover || config.check.close_sessions {
+        if config.balance.is_failover() || config.check.close_sessions {
             upstream.share_choice(predecessor);
         }
         task.apply_weights();
@@ -401,7 +401,7 @@ impl PoolTask {
                         is_checked.then(|| known_healthy::id(&self.app, &self.config, &target.host, address));
                     let was_rising = id.is_some_and(|id| known.contains(known_healthy::rising_id(id)));
                     let was_healthy = was_rising || id.is_some_and(|id| known.contains(id));
-                    let was_down = self.config.balance.is_failover
+                    let was_down = self.config.balance.is_failover()
                         && id.is_some_and(|id| known.contains(known_healthy::down_id(id)));
                     let unnamed = NamedAddress { name: None, ..address.clone() };
                     let slow_start =
@@ -452,7 +452,7 @@ impl PoolTask {
     fn remove(&self, address: NamedAddress, mut state: EndpointState) {
         state.removal.iter().for_each(|token| token.cancel());
         let Some(sessions) = state.session_token.take() else { return };
-        if discovery::parse_target(&state.target).is_some() || self.config.balance.is_failover {
+        if discovery::parse_target(&state.target).is_some() || self.config.balance.is_failover() {
             sessions.cancel();
         } else if self.has_health_checks() && !state.is_loop {
             let (probe, upstream) = (self.probe(&address, &state), Arc::clone(&self.upstream));
@@ -674,7 +674,7 @@ impl PoolTask {
             next_at = next_at.min(now + health::PRESUMED_CHECK_DELAY_MAX);
         }
         // A failover pool counts passes, and a lineage may change from one to the next.
-        let needs_passes = self.config.balance.is_failover
+        let needs_passes = self.config.balance.is_failover()
             && (health.is_rising(self.check.rise) || health.lineage().is_some());
         let is_steady = health.available() == Some(true) && health.last_error().is_none() && !needs_passes;
         match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
@@ -708,7 +708,7 @@ impl PoolTask {
             ejection.expire(Instant::now());
         }
         let is_rising =
-            |health: &Health| self.config.balance.is_failover && health.is_rising(self.check.rise);
+            |health: &Health| self.config.balance.is_failover() && health.is_rising(self.check.rise);
         let (before, was_rising) = (health.available(), is_rising(health));
         let has_changed = health.record(result, needed, needed) || was_rising != is_rising(health);
         if has_changed || healthy_guard.is_none() {
@@ -716,7 +716,7 @@ impl PoolTask {
             let id = match health.available() {
                 Some(true) if is_rising(health) => Some(known_healthy::rising_id(id())),
                 Some(true) => Some(id()),
-                Some(false) if self.config.balance.is_failover => Some(known_healthy::down_id(id())),
+                Some(false) if self.config.balance.is_failover() => Some(known_healthy::down_id(id())),
                 Some(false) | None => None,
             };
             *healthy_guard = id.map(|id| self.upstream.services.healthy.insert(id));
@@ -820,9 +820,14 @@ pub(crate) fn health_check_transport(
     let (protocol, is_http) = match config.check.kind {
         CheckKind::Grpc => (UpstreamProtocol::Http2, true),
         CheckKind::Http => (UpstreamProtocol::Http1, true),
-        CheckKind::None | CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp => {
-            (UpstreamProtocol::Http1, false)
-        }
+        CheckKind::None
+        | CheckKind::Auto
+        | CheckKind::Tcp
+        | CheckKind::Udp
+        | CheckKind::Postgres
+        | CheckKind::Mysql
+        | CheckKind::Redis
+        | CheckKind::Smtp => (UpstreamProtocol::Http1, false),
     };
     let mut config = PoolSettings { tls: config.check_tls().cloned(), ..config.clone() };
     config.upstream.protocol = protocol;

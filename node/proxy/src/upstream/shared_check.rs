@@ -217,7 +217,14 @@ impl CheckKey {
         let Probe { check, headers, address, host, timeout, send_proxy, transport } = probe;
         let tls = transport.as_ref().and_then(|transport| transport.tls_fingerprint());
         let sends_host = match check.kind {
-            CheckKind::None | CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp => false,
+            CheckKind::None
+            | CheckKind::Auto
+            | CheckKind::Tcp
+            | CheckKind::Udp
+            | CheckKind::Postgres
+            | CheckKind::Mysql
+            | CheckKind::Redis
+            | CheckKind::Smtp => false,
             CheckKind::Http => check.host.is_none(),
             CheckKind::Grpc => true,
         };
@@ -271,9 +278,8 @@ mod tests {
     #[tokio::test]
     async fn a_mysql_check_backs_off_after_abandoned_handshakes() {
         let hung = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let protocol = Some(flotilla_spec::CheckProtocol::Mysql);
         let probe = Probe {
-            check: Check { kind: CheckKind::Tcp, protocol, ..Check::default() },
+            check: Check { kind: CheckKind::Mysql, ..Check::default() },
             headers: Vec::new(),
             address: hung.local_addr().unwrap().into(),
             host: "".into(),

@@ -197,7 +197,7 @@ async fn a_pool_without_healthy_endpoints_is_still_used_in_panic_mode() {
         let proxy = proxy();
         let (mut config, listen) = app(Http, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
-        pool.balance.panic_threshold = panic_threshold;
+        pool.balance.panic_threshold = Some(panic_threshold);
         pool.check = Check {
             kind: CheckKind::Http,
             path: "/check".into(),

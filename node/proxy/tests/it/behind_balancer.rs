@@ -92,7 +92,7 @@ async fn allow_lists_and_limits_apply_to_the_client_address_from_a_trusted_proxy
     app.limits.max_connections_per_ip = 1;
     let key = RateKey::ClientIp;
     app.limits.rate =
-        Some(Rate { key, per_second: 1, per: HOUR, burst: 2, max_keys: 100, ..Rate::default() });
+        vec![Rate { key, per_second: 1, per: HOUR, burst: 2, max_keys: 100, ..Rate::default() }];
     serve(&proxy, &app).await;
     let mut connections = Vec::new();
     for _ in 0..5 {

@@ -80,7 +80,7 @@ async fn the_rate_limit_applies_to_every_kind_of_response() {
             app.routes = routes();
             app.routes[2].action = Action::Pool("own".into());
             let rate = Rate { key: RateKey::ClientIp, per_second: 1, per: HOUR, burst: 2, ..Rate::default() };
-            app.limits = Limits { rate: Some(rate), ..Limits::default() };
+            app.limits = Limits { rate: vec![rate], ..Limits::default() };
         })
         .await;
         let mut client = connect(listen).await;

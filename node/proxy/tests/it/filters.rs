@@ -820,7 +820,7 @@ async fn a_pause_in_any_callback_is_blamed_on_the_filter() {
         let (proxy, listen) = serve_http_app(origin, |app| {
             app.filters = vec![filter("pauses", &pauses, FilterFailure::Closed)];
             app.timeouts.response_header =
-                Duration::from_millis(if callback == "response_headers" { 2000 } else { 100 });
+                Some(Duration::from_millis(if callback == "response_headers" { 2000 } else { 100 }));
         })
         .await;
         let (mut log, mut client) = (proxy.watch_log("web"), connect(listen).await);

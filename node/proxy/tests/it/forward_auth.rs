@@ -204,8 +204,8 @@ async fn the_service_may_take_longer_than_the_targets() {
     let (pool, path) = ("default".to_owned(), "/".to_owned());
     app.access.forward_pool = Some(pool);
     app.access.spec.forward = Some(ForwardAuth { path, timeout: TIMEOUT, ..ForwardAuth::default() });
-    app.timeouts.response_header = Duration::from_millis(100);
-    app.retry.per_try_timeout = app.timeouts.response_header;
+    app.timeouts.response_header = Some(Duration::from_millis(100));
+    app.retry.per_try_timeout = app.timeouts.effective_response_header();
     serve(&proxy, &app).await;
     assert_eq!(status(&exchange(listen, "").await.0), 403);
 }

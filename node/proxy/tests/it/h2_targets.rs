@@ -1142,7 +1142,7 @@ async fn a_connection_whose_window_is_used_up_is_retired() {
 #[tokio::test]
 async fn a_connection_that_does_not_reply_to_a_ping_gets_no_more_requests() {
     let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let change = |app: &mut App| app.timeouts.response_header = Duration::from_millis(500);
+    let change = |app: &mut App| app.timeouts.response_header = Some(Duration::from_millis(500));
     let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), change).await;
     let requests = async {
         loop {

@@ -110,7 +110,8 @@ async fn each_upstream_failure_has_its_own_status_code() {
     assert_eq!(get(&mut client, "/").await.0, 502);
 
     let (_proxy, mut client) =
-        connect_to_new_proxy(&silent, |app| app.timeouts.response_header = Duration::from_millis(200)).await;
+        connect_to_new_proxy(&silent, |app| app.timeouts.response_header = Some(Duration::from_millis(200)))
+            .await;
     assert_eq!(get(&mut client, "/").await.0, 504);
     assert_eq!(get(&mut client, "/").await.0, 504);
 

@@ -248,7 +248,7 @@ async fn each_client_has_its_own_rate_limit() {
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
     let rate =
-        |key| Some(Rate { key, per_second: 1, per: HOUR, burst: 3, max_keys: 1000, ..Rate::default() });
+        |key| vec![Rate { key, per_second: 1, per: HOUR, burst: 3, max_keys: 1000, ..Rate::default() }];
     config.limits.rate = rate(RateKey::Header("x-key".to_owned()));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;

@@ -282,7 +282,7 @@ async fn no_path_encoding_bypasses_the_rate_limit_of_a_route() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![route("login", "/login")];
-        app.limits.rate = Some(Rate { key: RateKey::Route, ..Rate::default() });
+        app.limits.rate = vec![Rate { key: RateKey::Route, ..Rate::default() }];
     })
     .await;
     let cases = [("/login;x", "400"), ("/login%2Fx", "400"), ("/login", "/login"), ("/cart;x", "/cart;x")];

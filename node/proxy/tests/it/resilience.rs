@@ -341,7 +341,7 @@ async fn a_slow_request_is_hedged_and_the_first_response_wins() {
             retry.hedge = Some(Hedge { after: Duration::from_millis(30), max: 1 });
             retry.budget = 100;
         });
-        app.timeouts.response_header = timer;
+        app.timeouts.response_header = Some(timer);
     })
     .await;
     for _ in 0..10 {
@@ -401,7 +401,7 @@ async fn the_retry_budget_also_limits_hedges() {
             retry.hedge = Some(Hedge { after: Duration::from_millis(1), max: 1 });
             retry.budget = 0;
         });
-        app.timeouts.response_header = timer;
+        app.timeouts.response_header = Some(timer);
     })
     .await;
     let started = tokio::time::Instant::now();

@@ -193,7 +193,7 @@ fn cases() -> Vec<Case> {
             "rate_keys",
             |app| {
                 let key = RateKey::Header("x-key".to_owned());
-                app.limits.rate = Some(Rate { key, per_second: 1, burst: 1, max_keys: 1, ..Rate::default() });
+                app.limits.rate = vec![Rate { key, per_second: 1, burst: 1, max_keys: 1, ..Rate::default() }];
             },
             1,
             all,

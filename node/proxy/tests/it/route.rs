@@ -356,7 +356,7 @@ async fn a_route_can_override_the_request_timeout() {
         let short = Some(std::time::Duration::from_millis(200));
         app.routes = vec![modified(route("short", "/short"), |it| it.spec.timeout = short)];
         app.timeouts.request = std::time::Duration::from_secs(3600);
-        app.timeouts.response_header = std::time::Duration::ZERO;
+        app.timeouts.response_header = Some(std::time::Duration::ZERO);
     })
     .await;
     for version in BOTH_VERSIONS {

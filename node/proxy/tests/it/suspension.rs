@@ -75,7 +75,7 @@ async fn held_requests_of_all_versions_reach_the_targets_that_the_app_has_when_i
 async fn held_requests_count_against_a_rate_limit() {
     let (origin, proxy) = (Origin::http("ok").await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.limits.rate = Some(Rate { per_second: 2, burst: 2, per: HOUR, ..Rate::default() });
+    app.limits.rate = vec![Rate { per_second: 2, burst: 2, per: HOUR, ..Rate::default() }];
     serve(&proxy, &app).await;
     pause(&proxy, HOUR, 0);
     let requests = join_all((0..5).map(async |_| get(&mut connect(listen).await, "/").await.0));

@@ -289,7 +289,7 @@ async fn a_stalled_upload_is_a_504_if_the_target_stalls_and_a_408_if_the_client_
     {
         let mut site = Site::new(&[origin.address], |app| {
             app.pools.get_mut("default").unwrap().upstream.protocol = protocol;
-            app.timeouts.response_header = Duration::from_millis(300);
+            app.timeouts.response_header = Some(Duration::from_millis(300));
         })
         .await;
         for version in VERSIONS {
@@ -298,7 +298,7 @@ async fn a_stalled_upload_is_a_504_if_the_target_stalls_and_a_408_if_the_client_
         }
         site.roll_out(|app| {
             app.timeouts.request_body = Duration::from_millis(100);
-            app.timeouts.response_header = TIMEOUT * 3;
+            app.timeouts.response_header = Some(TIMEOUT * 3);
         })
         .await;
         for version in VERSIONS {

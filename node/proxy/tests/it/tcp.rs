@@ -211,8 +211,7 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
         let proxy = proxy();
         let (mut config, listen) = app(Tcp, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
-
-        pool.balance.panic_threshold = 30;
+        pool.balance.panic_threshold = Some(30);
         pool.check = Check {
             kind: CheckKind::Tcp,
             close_sessions: closes_sessions,

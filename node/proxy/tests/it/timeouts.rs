@@ -184,7 +184,7 @@ async fn no_timeout_of_a_connection_is_early() {
     check("request_header", "GET / HTTP/1.1\r\n", |app| app.timeouts.request_header = SETTING).await;
     let upload = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\na";
     check("request_body", upload, |app| app.timeouts.request_body = SETTING).await;
-    check("response_header", GET, |app| app.timeouts.response_header = SETTING).await;
+    check("response_header", GET, |app| app.timeouts.response_header = Some(SETTING)).await;
     check("per_try_timeout", GET, |app| app.retry.per_try_timeout = SETTING).await;
     check("request", GET, |app| app.timeouts.request = SETTING).await;
     check("idle", "GET /whole HTTP/1.1\r\nhost: a\r\n\r\n", |app| app.timeouts.idle = SETTING).await;
@@ -295,7 +295,7 @@ async fn an_upload_that_is_read_slowly_is_making_progress() {
         })
     });
     let (_proxy, listen) =
-        crate::route::serve_http_app(&origin, |app| app.timeouts.response_header = LIMIT).await;
+        crate::route::serve_http_app(&origin, |app| app.timeouts.response_header = Some(LIMIT)).await;
     let mut client = connect(listen).await;
     send(&mut client, format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {LENGTH}\r\n\r\n")).await;
     send(&mut client, vec![0; LENGTH]).await;

@@ -624,7 +624,7 @@ async fn the_rate_limit_counts_each_request_whatever_the_target_responds() {
         let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy_with(|config| config.workers = 1));
         let (mut app, listen) = udp(&[target.local_addr().unwrap()], 2);
         app.limits.rate =
-            Some(Rate { key: RateKey::ClientIp, per_second: 1, per: HOUR, burst: 2, ..Rate::default() });
+            vec![Rate { key: RateKey::ClientIp, per_second: 1, per: HOUR, burst: 2, ..Rate::default() }];
         serve(&proxy, &app).await;
         let client = client(listen).await;
         for _ in 0..2 {

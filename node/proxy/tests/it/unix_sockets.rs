@@ -530,7 +530,7 @@ async fn health_checks_pass_only_while_the_socket_file_exists() {
             ..Check::default()
         };
         // Otherwise panic mode would use the only target although it is unhealthy.
-        pool.balance.panic_threshold = 0;
+        pool.balance.panic_threshold = Some(0);
         serve(&proxy, &config).await;
         let endpoint = || proxy.status()[0].targets[0].endpoints[0].clone();
         eventually("the check fails", || endpoint().available == Some(false)).await;

@@ -16,8 +16,6 @@ pub(crate) struct Table {
 pub(crate) struct Setting {
     pub name: Ident,
     pub ty: Type,
-    /// A second field that holds the rest of the key's value.
-    pub rest: Option<(Ident, Type)>,
     pub key: TokenStream,
     pub alias: Option<TokenStream>,
     /// The first paragraph of the doc comment.
@@ -54,12 +52,7 @@ impl Table {
         for field in data.fields {
             let name = field.ident.ok_or_else(|| Error::new_spanned(&field.ty, "expected a name"))?;
             let options = entries(&field.attrs, "setting")?;
-            match table.settings.last_mut() {
-                Some(first) if options.iter().any(|(option, _)| option == "rest") => {
-                    first.rest = Some((name, field.ty))
-                }
-                _ => table.settings.push(Setting::new(name, field.ty, summary(&field.attrs), options)),
-            }
+            table.settings.push(Setting::new(name, field.ty, summary(&field.attrs), options));
         }
         Ok(table)
     }
@@ -72,7 +65,6 @@ impl Setting {
             key: name.to_string().to_token_stream(),
             name,
             ty,
-            rest: None,
             alias: None,
             doc,
             default: Some(quote!(Default::default())),
@@ -95,7 +87,11 @@ impl Setting {
                 ("write", Some(write)) => setting.write = write,
                 ("range", range) => setting.range = range,
                 ("table", None) => setting.table = innermost_type(&setting.ty),
-                ("table", Some(name)) => setting.table = syn::parse2(name).ok(),
+                ("one_or_more", None) => {
+                    setting.read = Some(quote!(crate::serde_impls::one_or_more));
+                    setting.write = quote!(crate::serde_impls::one_or_list);
+                    setting.options.push((option, None));
+                }
                 ("route" | "pool", None) => setting.levels.push(option),
                 (_, value) => setting.options.push((option, value)),
             }
@@ -107,29 +103,8 @@ impl Setting {
         self.ty.to_token_stream().to_string().starts_with("Option")
     }
 
-    /// The fields of the struct that hold the value.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Ident> {
-        [&self.name].into_iter().chain(self.rest.iter().map(|(name, _)| name))
-    }
-
-    pub(crate) fn pattern(&self) -> TokenStream {
-        self.with_rest(self.name.to_token_stream(), |name, _| quote!(#name))
-    }
-
-    pub(crate) fn value_type(&self) -> TokenStream {
-        self.with_rest(self.ty.to_token_stream(), |_, ty| quote!(#ty))
-    }
-
-    pub(crate) fn default_value(&self) -> Option<TokenStream> {
-        Some(self.with_rest(self.default.clone()?, |_, _| quote!(Default::default())))
-    }
-
-    /// A value in two fields is a pair.
-    fn with_rest(&self, first: TokenStream, second: impl Fn(&Ident, &Type) -> TokenStream) -> TokenStream {
-        match self.rest.as_ref().map(|(name, ty)| second(name, ty)) {
-            Some(second) => quote!((#first, #second)),
-            None => first,
-        }
+    pub(crate) fn is_one_or_more(&self) -> bool {
+        self.options.iter().any(|(option, _)| option == "one_or_more")
     }
 }
 

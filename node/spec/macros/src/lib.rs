@@ -27,10 +27,9 @@ fn expand(table: Table) -> TokenStream {
 
 /// `Default`, or `with_defaults` if some fields have none.
 fn defaults(Table { name, settings, .. }: &Table) -> TokenStream {
-    let values = settings.iter().map(|setting @ Setting { name, rest, .. }| {
-        let rest = rest.iter().map(|(rest, _)| rest);
-        let value = setting.default.iter();
-        quote!(#name #(: #value)*, #(#rest: Default::default(),)*)
+    let values = settings.iter().map(|Setting { name, default, .. }| {
+        let value = default.iter();
+        quote!(#name #(: #value)*,)
     });
     let value = quote!(Self { #(#values)* });
     let needed = settings.iter().filter(|setting| setting.default.is_none());
@@ -49,9 +48,9 @@ fn defaults(Table { name, settings, .. }: &Table) -> TokenStream {
 /// Lets serde read a struct that has one field for each key, and moves the values over.
 fn deserialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStream {
     let (mut defaults, mut fields) = (Vec::new(), Vec::new());
-    for setting @ Setting { name, key, alias, .. } in settings {
-        let (ty, function) = (setting.value_type(), format_ident!("default_{name}"));
-        defaults.extend(setting.default_value().map(|value| quote!(fn #function() -> #ty { #value })));
+    for setting @ Setting { name, ty, key, alias, .. } in settings {
+        let function = format_ident!("default_{name}");
+        defaults.extend(setting.default.as_ref().map(|value| quote!(fn #function() -> #ty { #value })));
         let default = setting.default.iter().map(|_| function.to_string());
         let (alias, read) = (alias.iter(), setting.read.iter().map(ToString::to_string));
         fields.push(quote! {
@@ -59,13 +58,11 @@ fn deserialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStr
             #name: #ty
         });
     }
-    let (keys, patterns) = (settings.iter().map(|one| &one.name), settings.iter().map(Setting::pattern));
-    let members = settings.iter().flat_map(Setting::members);
+    let keys = settings.iter().map(|one| &one.name);
     let function = quote! {
         fn deserialize<__D: serde::Deserializer<'de>>(deserializer: __D) -> Result<Self, __D::Error> {
             let written: Written = serde::Deserialize::deserialize(deserializer)?;
-            #(let #patterns = written.#keys;)*
-            Ok(Self { #(#members),* })
+            Ok(Self { #(#keys: written.#keys),* })
         }
     };
     let implementation = match has_short_form {
@@ -83,17 +80,13 @@ fn deserialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStr
 
 /// Writes the canonical form: the keys in their order, without those that have their default.
 fn serialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStream {
-    let entries = settings.iter().map(|setting @ Setting { key, write, .. }| {
-        let members = Vec::from_iter(setting.members());
-        let entry = quote!(map.serialize_entry(#key, &#write(#(&self.#members),*))?;);
+    let entries = settings.iter().map(|setting @ Setting { name, key, write, .. }| {
+        let entry = quote!(map.serialize_entry(#key, &#write(&self.#name))?;);
         if setting.is_always_written {
             return entry;
         }
-        let (pattern, default) = (setting.pattern(), format_ident!("default_{}", setting.name));
-        quote! {
-            let #pattern = #default();
-            if #(self.#members != #members)||* { #entry }
-        }
+        let default = format_ident!("default_{name}");
+        quote!(if self.#name != #default() { #entry })
     });
     let signature = quote!(<__S: serde::Serializer>(&self, serializer: __S) -> Result<__S::Ok, __S::Error>);
     let body = quote!({
@@ -112,11 +105,9 @@ fn serialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStrea
 fn fields(Table { name, settings, .. }: &Table) -> TokenStream {
     let fields = settings.iter().map(|setting @ Setting { key, doc, write, options, .. }| {
         let ty = setting.ty.to_token_stream().to_string().replace(' ', "");
-        let (members, pattern) = (setting.members(), setting.pattern());
         let function = format_ident!("default_{}", setting.name);
-        let default = setting.default.as_ref().map(|_| {
-            quote!(.default(|| { let #pattern = #function(); serde_json::json!(#write(#(&#members),*)) }))
-        });
+        let default =
+            setting.default.as_ref().map(|_| quote!(.default(|| serde_json::json!(#write(&#function())))));
         let (table, alias) = (setting.table.iter(), setting.alias.iter());
         let calls = options.iter().map(|(option, value)| quote!(.#option(#value)));
         quote! {
@@ -142,14 +133,12 @@ fn fields(Table { name, settings, .. }: &Table) -> TokenStream {
 fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> TokenStream {
     let settings = Vec::from_iter(table.settings.iter().filter(|setting| setting.levels.contains(level)));
     let fields = settings.iter().map(|setting @ Setting { name, ty, .. }| {
-        let (ty, doc, merge) = match &setting.rest {
-            Some((_, list)) => {
-                let form =
-                    quote!(read = crate::serde_impls::one_or_more, write = crate::serde_impls::one_or_list);
+        let (ty, doc, merge) = match setting.is_one_or_more() {
+            true => {
                 let doc = "One table or a list; all apply in addition to the app's.";
-                (quote!(#list), doc, quote!(inherit = Adds, #form))
+                (quote!(#ty), doc, quote!(inherit = Adds, one_or_more))
             }
-            None => {
+            false => {
                 let ty = if setting.is_optional() { quote!(#ty) } else { quote!(Option<#ty>) };
                 match setting.table {
                     Some(_) => (ty, "Merges with the app's table.", quote!(inherit = Merges)),
@@ -169,7 +158,7 @@ fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> Token
     });
     let (app, keys) = (&table.name, settings.iter().map(|setting| &setting.name));
     // A list adds to the app's, and each is enforced on its own, so a table that has one is never merged.
-    let resolve = table.settings.iter().all(|setting| setting.rest.is_none()).then(|| {
+    let resolve = table.settings.iter().all(|setting| !setting.is_one_or_more()).then(|| {
         quote!(impl #name {
             /// Returns the settings in effect, given those of the app.
             pub fn resolve(&self, app: &#app) -> #app {

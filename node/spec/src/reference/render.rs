@@ -35,7 +35,9 @@ fn write_table(text: &mut String, path: &str, table: &Field, mark: &str) {
     let path =
         if table.is_map() && example.is_empty() { format!("{path}.{MAP_KEY}") } else { path.to_owned() };
     let same_as = if is_override { path_in_app(&path) } else { table.manual.same_as.to_owned() };
-    let is_list = table.ty.trim_start_matches("Option<").starts_with("Vec<") && !is_override;
+    let is_list = table.ty.trim_start_matches("Option<").starts_with("Vec<")
+        && !is_override
+        && !table.manual.is_one_or_more;
     let header = if is_list { format!("{mark}[[{path}]]") } else { format!("{mark}[{path}]") };
     *text += "\n";
     *text += &note_line(note);

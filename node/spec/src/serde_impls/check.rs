@@ -1,4 +1,4 @@
-//! The written forms of `check` and its `type`.
+//! The written forms of `check`.
 
 use std::fmt;
 
@@ -10,62 +10,14 @@ use serde::{
     },
 };
 
-use crate::{Check, CheckKind, CheckProtocol};
-
-/// The values of `type`: those of two enums, because [`CheckKind`] is released and cannot grow.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum CheckType {
-    Auto,
-    Tcp,
-    Udp,
-    Http,
-    Grpc,
-    None,
-    Postgres,
-    Mysql,
-    Redis,
-    Smtp,
-}
-
-pub(crate) fn read_type<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<(CheckKind, Option<CheckProtocol>), D::Error> {
-    Ok(match CheckType::deserialize(deserializer)? {
-        CheckType::Auto => (CheckKind::Auto, None),
-        CheckType::Tcp => (CheckKind::Tcp, None),
-        CheckType::Udp => (CheckKind::Udp, None),
-        CheckType::Http => (CheckKind::Http, None),
-        CheckType::Grpc => (CheckKind::Grpc, None),
-        CheckType::None => (CheckKind::None, None),
-        CheckType::Postgres => (CheckKind::Tcp, Some(CheckProtocol::Postgres)),
-        CheckType::Mysql => (CheckKind::Tcp, Some(CheckProtocol::Mysql)),
-        CheckType::Redis => (CheckKind::Tcp, Some(CheckProtocol::Redis)),
-        CheckType::Smtp => (CheckKind::Tcp, Some(CheckProtocol::Smtp)),
-    })
-}
-
-pub(crate) fn write_type(kind: &CheckKind, protocol: &Option<CheckProtocol>) -> CheckType {
-    match (kind, protocol) {
-        (_, Some(CheckProtocol::Postgres)) => CheckType::Postgres,
-        (_, Some(CheckProtocol::Mysql)) => CheckType::Mysql,
-        (_, Some(CheckProtocol::Redis)) => CheckType::Redis,
-        (_, Some(CheckProtocol::Smtp)) => CheckType::Smtp,
-        (CheckKind::Auto, None) => CheckType::Auto,
-        (CheckKind::Tcp, None) => CheckType::Tcp,
-        (CheckKind::Udp, None) => CheckType::Udp,
-        (CheckKind::Http, None) => CheckType::Http,
-        (CheckKind::Grpc, None) => CheckType::Grpc,
-        (CheckKind::None, None) => CheckType::None,
-    }
-}
+use crate::{Check, CheckKind};
 
 impl Serialize for Check {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { kind, protocol, ref path, .. } = *self;
-        let short = Self { kind, protocol, ..Self::default() };
+        let Self { kind, ref path, .. } = *self;
+        let short = Self { kind, ..Self::default() };
         match kind == CheckKind::Http {
-            false if *self == short => write_type(&kind, &protocol).serialize(serializer),
+            false if *self == short => kind.serialize(serializer),
             true if *self == (Self { path: path.clone(), ..short }) && path.starts_with('/') => {
                 serializer.serialize_str(path)
             }
@@ -88,9 +40,9 @@ impl<'de> Deserialize<'de> for Check {
                 if text.starts_with('/') {
                     return Ok(Check { kind: CheckKind::Http, path: text.to_owned(), ..Check::default() });
                 }
-                match read_type(StrDeserializer::<E>::new(text)) {
-                    Ok((CheckKind::Http, _)) | Err(_) => Err(E::unknown_variant(text, WORDS)),
-                    Ok((kind, protocol)) => Ok(Check { kind, protocol, ..Check::default() }),
+                match CheckKind::deserialize(StrDeserializer::<E>::new(text)) {
+                    Ok(CheckKind::Http) | Err(_) => Err(E::unknown_variant(text, WORDS)),
+                    Ok(kind) => Ok(Check { kind, ..Check::default() }),
                 }
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Check, A::Error> {

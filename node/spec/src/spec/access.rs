@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
     AppSpec, HeaderEdits, Oidc, Target, UpstreamHost, UpstreamTls,
@@ -102,12 +102,9 @@ pub struct Jwt {
     pub any_audience: bool,
     /// Accepted signature algorithms.
     #[setting(default = vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa])]
-    #[setting(read = jwt::read_algorithms, write = jwt::write_algorithms)]
+    #[setting(read = jwt::read_algorithms)]
     #[setting(or = r#""rs384", "rs512", "ps256", "ps384", "ps512", "es384", "hs256""#)]
     pub algorithms: Vec<JwtAlgorithm>,
-    /// Further accepted algorithms. A spec lists them in `algorithms` too.
-    #[setting(rest)]
-    pub other_algorithms: Vec<OtherJwtAlgorithm>,
     /// Header that carries the token.
     #[setting(default = "authorization".into())]
     pub header: String,
@@ -134,23 +131,13 @@ pub struct Jwt {
 }
 
 /// A JWT signature algorithm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JwtAlgorithm {
-    #[serde(alias = "RS256")]
     Rs256,
-    #[serde(alias = "ES256")]
     Es256,
-    #[serde(alias = "EdDSA")]
     EdDsa,
-    #[serde(alias = "HS256")]
     Hs256,
-}
-
-/// A JWT signature algorithm that was added after the exhaustive [`JwtAlgorithm`] had been released.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum OtherJwtAlgorithm {
     Rs384,
     Rs512,
     Ps256,
@@ -159,10 +146,19 @@ pub enum OtherJwtAlgorithm {
     Es384,
 }
 
-impl OtherJwtAlgorithm {
+impl JwtAlgorithm {
+    /// Whether it is one of the four that the stored form lists before the others.
+    pub(crate) fn is_listed_first(self) -> bool {
+        matches!(self, Self::Rs256 | Self::Es256 | Self::EdDsa | Self::Hs256)
+    }
+
     /// Returns the value of `alg` in a token's header (RFC 7518 §3.1).
     pub fn name(self) -> &'static str {
         match self {
+            Self::Rs256 => "RS256",
+            Self::Es256 => "ES256",
+            Self::EdDsa => "EdDSA",
+            Self::Hs256 => "HS256",
             Self::Rs384 => "RS384",
             Self::Rs512 => "RS512",
             Self::Ps256 => "PS256",

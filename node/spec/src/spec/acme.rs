@@ -63,7 +63,6 @@ pub struct Acme {
 
 /// All other settings are those of the first CA.
 #[derive(Clone, Debug, PartialEq, Eq, Table)]
-#[non_exhaustive]
 pub struct FallbackCa {
     /// URL of its ACME directory.
     #[setting(no_default, example = r#""https://acme.zerossl.com/v2/DV90""#)]
@@ -118,20 +117,17 @@ pub enum ChallengeKind {
 
 impl Acme {
     /// Returns the settings for orders from the fallback CA.
-    #[doc(hidden)]
     pub fn of_fallback(&self) -> Option<Self> {
         let FallbackCa { directory, profile, external_account, ca, max_orders } = self.fallback.clone()?;
         Some(Self { directory, profile, external_account, ca, max_orders, fallback: None, ..self.clone() })
     }
 
     /// Returns `None` if there is no limit.
-    #[doc(hidden)]
     pub fn order_limit(&self) -> Option<u32> {
         let published = (self.directory == LETS_ENCRYPT).then_some(LETS_ENCRYPT_ORDERS_MAX);
         self.max_orders.or(published).filter(|limit| *limit > 0)
     }
 
-    #[doc(hidden)]
     pub fn dns_server_addresses(&self) -> Vec<SocketAddr> {
         let parse =
             |text: &String| text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, 53).into())).ok();

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Override, SendProxy, UpstreamTls,
-    serde_impls::check::{read_type, write_type},
     table::{Table, millis, secs},
 };
 
@@ -16,12 +15,9 @@ use crate::{
 #[table(short_form)]
 pub struct Check {
     /// Kind of check; auto is http if a path is set, udp if every port is UDP, else tcp.
-    #[setting(key = "type", read = read_type, write = write_type)]
+    #[setting(key = "type")]
     #[setting(or = r#""tcp", "udp", "http", "grpc", "postgres", "mysql", "redis", "smtp", "none""#)]
     pub kind: CheckKind,
-    /// What a TCP check speaks, if its `type` names that.
-    #[setting(rest)]
-    pub protocol: Option<CheckProtocol>,
     /// Path to request, for http.
     #[setting(default = "/".into())]
     pub path: String,
@@ -85,19 +81,8 @@ pub struct Check {
     pub steps: Vec<CheckStep>,
 }
 
-/// A protocol for which there is a ready-made health check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum CheckProtocol {
-    Postgres,
-    Mysql,
-    Redis,
-    Smtp,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ReplicationRole {
     #[serde(alias = "master")]
     Primary,
@@ -106,7 +91,6 @@ pub enum ReplicationRole {
 
 /// One step of a TCP health check. It sends, and then waits for what it expects; either part may be missing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-#[non_exhaustive]
 pub struct CheckStep {
     /// Text to send, or "secret:NAME".
     #[setting(example = r#""PING\r\n""#)]
@@ -139,6 +123,10 @@ pub enum CheckKind {
     /// Uses the gRPC health checking protocol, `grpc.health.v1`.
     Grpc,
     None,
+    Postgres,
+    Mysql,
+    Redis,
+    Smtp,
 }
 
 /// An end-to-end readiness or liveness probe of a config generation: each node connects to a port of the app and sends
@@ -213,14 +201,28 @@ pub enum ProbeType {
     Command,
 }
 
-impl CheckProtocol {
-    /// Returns the `type` of its check.
+impl CheckKind {
+    /// Returns the value of `type`.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Auto => "auto",
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Http => "http",
+            Self::Grpc => "grpc",
+            Self::None => "none",
             Self::Postgres => "postgres",
             Self::Mysql => "mysql",
             Self::Redis => "redis",
             Self::Smtp => "smtp",
+        }
+    }
+
+    /// Whether the check is a built-in dialogue with a database or a mail server.
+    pub fn is_dialogue(self) -> bool {
+        match self {
+            Self::Postgres | Self::Mysql | Self::Redis | Self::Smtp => true,
+            Self::Auto | Self::Tcp | Self::Udp | Self::Http | Self::Grpc | Self::None => false,
         }
     }
 }

@@ -12,7 +12,6 @@ use crate::{
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-#[non_exhaustive]
 pub struct CustomerDomains {
     /// Names, addresses or networks that a domain's DNS records must lead to; default with acme: the app's first host.
     #[setting(example = r#"["edge.shop.example", "203.0.113.7"]"#)]
@@ -26,7 +25,6 @@ pub struct CustomerDomains {
 }
 
 /// An entry of [`CustomerDomains::points_to`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DnsTarget {
     Name(String),
@@ -42,7 +40,6 @@ impl DnsTarget {
 
 impl AppSpec {
     /// Where the DNS records of the app's domains must lead; empty if they are not checked.
-    #[doc(hidden)]
     pub fn dns_targets(&self) -> Vec<DnsTarget> {
         let Some(domains) = &self.domains else { return Vec::new() };
         if !domains.points_to.is_empty() {
@@ -54,7 +51,6 @@ impl AppSpec {
 }
 
 /// Returns a customer's domain as clients send it: in ASCII and lower case, without a trailing dot.
-#[doc(hidden)]
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let ascii = to_ascii_host(text).to_ascii_lowercase();
     let name = ascii.strip_suffix('.').unwrap_or(&ascii);

@@ -10,7 +10,6 @@ use crate::{
 
 /// Serves the file that the request's path names, after the route's `rewrite`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-#[non_exhaustive]
 pub struct Files {
     /// Directory on each node, below one of its `[files]` roots; set either this or upload.
     #[setting(example = r#""/srv/www/shop""#)]

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AppSpec,
-    serde_impls::{as_one_list, first_and_rest},
     table::{OFF, Table, days, millis, secs},
 };
 
@@ -30,11 +29,9 @@ pub struct Timeouts {
     pub request_body: Duration,
     /// Wait for the response headers; the default allows long polling, so lower it if the app always responds quickly.
     ///
-    /// The default is 1 ms above `1h`, so that a written `1h` is stored. In version 0.1 a missing value meant 30 s, so
-    /// a change to `1h` made a new generation there, and must do so on every node that replays the log.
-    #[setting(default = millis(3_600_001), range = OFF..=days(30), on = Http, route)]
-    #[setting(shown_default = r#""1h""#)]
-    pub response_header: Duration,
+    /// A written `1h` is stored, unlike the default; see [`Timeouts::effective_response_header`].
+    #[setting(range = OFF..=days(30), on = Http, route, shown_default = r#""1h""#)]
+    pub response_header: Option<Duration>,
     /// From the request headers to the end of the response.
     #[setting(range = OFF..=days(30), on = Http, route)]
     pub request: Duration,
@@ -53,6 +50,13 @@ pub struct Timeouts {
     /// Idle time of a WebSocket or other upgraded connection.
     #[setting(default = secs(3600), range = OFF..=days(30), on = Http, route)]
     pub tunnel: Duration,
+}
+
+impl Timeouts {
+    #[inline]
+    pub fn effective_response_header(&self) -> Duration {
+        self.response_header.unwrap_or(secs(3600))
+    }
 }
 
 /// Whether each node enforces a limit separately, or all nodes of the app enforce it together.
@@ -118,25 +122,15 @@ pub struct Limits {
     #[setting(on = All, pool)]
     pub target_hard: u32,
     /// Rate limit: one table or a list; excess requests get a 429; off without this table.
-    #[setting(table, route, read = first_and_rest, write = as_one_list)]
-    pub rate: Option<Rate>,
-    /// The second and further rate limits, if the app spec's `rate` field lists several. All of them apply.
-    #[setting(rest)]
-    pub other_rates: Vec<Rate>,
-}
-
-impl Limits {
-    /// Returns all rate limits of the app.
-    pub fn rates(&self) -> impl Iterator<Item = &Rate> {
-        self.rate.iter().chain(&self.other_rates)
-    }
+    #[setting(table, route, one_or_more)]
+    pub rate: Vec<Rate>,
 }
 
 impl AppSpec {
     /// Whether any rate limit or concurrency limit of the app, its routes or its pools is enforced across all nodes
     /// (`scope = "fleet"`) rather than per node.
     pub fn has_fleet_limits(&self) -> bool {
-        let rates = self.limits.rates().chain(self.route.iter().flat_map(|route| &route.limits.rate));
+        let rates = self.limits.rate.iter().chain(self.route.iter().flat_map(|route| &route.limits.rate));
         let pools = self.pool.values().filter_map(|pool| pool.limits.scope);
         rates
             .map(|rate| rate.scope)

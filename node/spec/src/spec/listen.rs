@@ -195,7 +195,6 @@ impl Listen {
     /// The value of `client_ip_header` that names the PROXY header.
     pub const PROXY_HEADER: &str = "proxy_protocol";
     /// Whether a peer is a client is decided before its request has named an app.
-    #[doc(hidden)]
     pub const PROXY_HEADER_MISMATCH: &str = "only one has `client_ip_header = \"proxy_protocol\"`";
 
     /// Returns the proxies whose request headers are trusted. There are none if only the PROXY header counts.

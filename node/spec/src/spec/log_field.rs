@@ -74,13 +74,7 @@ fields! {
     Version "version",
 }
 
-pub(crate) use LogField as LogValue;
-
 impl LogField {
-    pub(crate) fn value(self) -> Self {
-        self
-    }
-
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|field| field.name() == name)
     }

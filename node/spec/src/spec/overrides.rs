@@ -28,14 +28,6 @@ impl<T> Override<T> {
             Self::Set(own) => Some(own),
         }
     }
-
-    pub fn map<U>(&self, convert: impl FnOnce(&T) -> U) -> Override<U> {
-        match self {
-            Self::Inherit => Override::Inherit,
-            Self::Off => Override::Off,
-            Self::Set(own) => Override::Set(convert(own)),
-        }
-    }
 }
 
 /// The settings in effect for one upstream pool: the pool's own overrides, and the app's settings for everything else.

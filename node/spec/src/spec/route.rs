@@ -5,12 +5,8 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Cache, CacheRules, Compression, Cors, ErrorPage, Files, HashOn, Override, Retry, RouteLimits,
-    RouteTimeouts, TextPart,
-    serde_impls::{as_one_list, first_and_rest},
-    spec::cache::CacheTable,
-    split_at_groups,
-    table::Table,
+    Access, Cache, Compression, Cors, ErrorPage, Files, HashOn, Override, Retry, RouteLimits, RouteTimeouts,
+    TextPart, split_at_groups, table::Table,
 };
 
 /// An HTTP route in an app spec. Its action is one of `pool` (forward to an upstream pool), `split` (weighted traffic
@@ -73,11 +69,8 @@ pub struct Route {
     #[setting(table, inherit = Merges, same_as = "cors")]
     pub cors: Override<Cors>,
     /// Merges with the app's table; false = off.
-    #[setting(table = CacheTable, inherit = Merges, same_as = "cache")]
-    #[setting(read = CacheTable::read_override, write = CacheTable::write_override)]
+    #[setting(table, inherit = Merges, same_as = "cache")]
     pub cache: Override<Cache>,
-    #[setting(rest)]
-    pub cache_rules: CacheRules,
     /// `true`: responses are the same for every user, so the cache may share them.
     #[setting(inherit = Replaces)]
     pub share_cache: bool,
@@ -144,12 +137,8 @@ pub struct Match {
     #[setting(example = r#""/cart""#)]
     pub path: Option<String>,
     /// Start of the path, in whole segments; one prefix or a list.
-    #[setting(read = first_and_rest, write = as_one_list, example = r#""/v1""#)]
-    pub path_prefix: Option<String>,
-    /// The route's remaining path prefixes, after the first, if the spec gives a list in `path_prefix`. A request may
-    /// match any prefix of that list.
-    #[setting(rest)]
-    pub other_path_prefixes: Vec<String>,
+    #[setting(one_or_more, example = r#""/v1""#)]
+    pub path_prefix: Vec<String>,
     /// Matches anywhere in the path unless it is anchored.
     ///
     /// It has the syntax of the `regex` crate, and works on bytes.
@@ -174,12 +163,6 @@ pub struct Match {
     /// The client's scheme, or the one that a trusted proxy reports.
     #[setting(example = r#""https""#, or = r#""http""#)]
     pub scheme: Option<Scheme>,
-}
-
-impl Match {
-    pub fn path_prefixes(&self) -> impl Iterator<Item = &String> {
-        self.path_prefix.iter().chain(&self.other_path_prefixes)
-    }
 }
 
 /// Condition on a header or query parameter, written as the exact value or as a table with one of `exact`, `present`
@@ -280,7 +263,6 @@ pub struct Rewrite {
 
 /// Names and values are plain text, which the proxy encodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-#[non_exhaustive]
 pub struct QueryEdits {
     /// Replaces parameters of the same name; values may have placeholders.
     #[setting(example = r#"{ lang = "{cookie.lang}" }"#)]
@@ -295,7 +277,6 @@ pub struct QueryEdits {
 
 /// Header changes for the responses that meet all conditions that are set.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-#[non_exhaustive]
 pub struct ResponseRule {
     /// Status codes; default: any.
     #[setting(example = r#"["200-399"]"#)]

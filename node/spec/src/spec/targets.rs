@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream,
     discovery::split_registry_target,
-    serde_impls::balance::{read_policy, write_policy},
     table::{OFF, Table, days, millis, secs},
 };
 
@@ -135,14 +134,11 @@ pub enum Family {
 #[table(short_form)]
 pub struct Balance {
     /// Load balancing algorithm.
-    #[setting(on = All, read = read_policy, write = write_policy)]
+    #[setting(on = All)]
     #[setting(
         or = r#""peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous", "failover", "custom:NAME""#
     )]
     pub policy: Policy,
-    /// Whether `policy` is written as `"failover"`, which leaves it only one target to choose from.
-    #[setting(rest)]
-    pub is_failover: bool,
     /// Hash key for maglev, ring_hash, rendezvous.
     #[setting(on = Http, or = r#""path", "header:NAME", "cookie:NAME""#)]
     pub hash_on: HashOn,
@@ -154,10 +150,9 @@ pub struct Balance {
     pub zone_aware: bool,
     /// Use all targets if fewer than this percentage are available; 0 = never.
     ///
-    /// [`Balance::PANIC_THRESHOLD_UNSET`] if the spec has none; see [`Balance::effective_panic_threshold`].
-    #[setting(default = Balance::PANIC_THRESHOLD_UNSET, on = All, read = panic_threshold)]
-    #[setting(shown_default = "0")]
-    pub panic_threshold: u32,
+    /// A written 0 is stored, unlike the default; see [`Balance::effective_panic_threshold`].
+    #[setting(range = 0..=100, on = All, shown_default = "0")]
+    pub panic_threshold: Option<u32>,
     /// Sticky sessions by a cookie that the proxy issues; its name or a table; off without this table.
     #[setting(table, on = Http)]
     #[setting(instead = "write `balance = \"maglev\"` to keep a client address on one target")]
@@ -212,6 +207,8 @@ pub enum Policy {
     Maglev,
     RingHash,
     Rendezvous,
+    /// All traffic goes to the first target that passes its check.
+    Failover,
     /// A custom load balancing strategy that the embedding program has registered, written as `"custom:NAME"`.
     Custom(String),
 }
@@ -243,33 +240,13 @@ impl Target {
 }
 
 impl Balance {
-    /// Sentinel value for an app spec that sets no panic threshold for load balancing. Panic mode is then off, as with
-    /// an explicit 0.
-    ///
-    /// The default is this sentinel rather than 0 in order to keep the digests of stored specs stable. A digest covers
-    /// the spec's canonical form, which omits default values, and specs from the time when the default was 30 may
-    /// contain an explicit 0.
-    pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
-
-    pub(crate) const FAILOVER: &str = "failover";
-
-    /// Like [`Policy::name`], but also for `failover`.
-    pub fn policy_name(&self) -> &str {
-        if self.is_failover { Self::FAILOVER } else { self.policy.name() }
+    pub fn is_failover(&self) -> bool {
+        self.policy == Policy::Failover
     }
 
-    /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.
+    /// Returns the percentage of available targets below which all are used; 0 = never.
     pub fn effective_panic_threshold(&self) -> u32 {
-        if self.panic_threshold == Self::PANIC_THRESHOLD_UNSET { 0 } else { self.panic_threshold }
-    }
-}
-
-fn panic_threshold<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
-    match u32::deserialize(deserializer)? {
-        Balance::PANIC_THRESHOLD_UNSET => {
-            Err(serde::de::Error::custom("expected a percentage from 0 to 100"))
-        }
-        percent => Ok(percent),
+        self.panic_threshold.unwrap_or(0)
     }
 }
 
@@ -283,7 +260,7 @@ impl Policy {
         "maglev",
         "ring_hash",
         "rendezvous",
-        Balance::FAILOVER,
+        "failover",
     ];
 
     /// Returns the name of the load balancing strategy. For a custom strategy, written as `custom:NAME`, returns only
@@ -298,6 +275,7 @@ impl Policy {
             Self::Maglev => "maglev",
             Self::RingHash => "ring_hash",
             Self::Rendezvous => "rendezvous",
+            Self::Failover => "failover",
             Self::Custom(name) => name,
         }
     }
@@ -312,6 +290,7 @@ impl Policy {
             "maglev" => Self::Maglev,
             "ring_hash" => Self::RingHash,
             "rendezvous" => Self::Rendezvous,
+            "failover" => Self::Failover,
             text => Self::Custom(text.strip_prefix("custom:")?.to_owned()),
         })
     }
@@ -320,7 +299,12 @@ impl Policy {
     pub(crate) fn is_hashing(&self) -> bool {
         match self {
             Self::Maglev | Self::RingHash | Self::Rendezvous | Self::Custom(_) => true,
-            Self::P2c | Self::PeakEwma | Self::LeastConn | Self::Random | Self::RoundRobin => false,
+            Self::P2c
+            | Self::PeakEwma
+            | Self::LeastConn
+            | Self::Random
+            | Self::RoundRobin
+            | Self::Failover => false,
         }
     }
 }

@@ -128,7 +128,7 @@ fn basic(basic: &Basic, findings: &mut Findings) {
 }
 
 fn jwt(jwt: &Jwt, findings: &mut Findings) {
-    let Jwt { jwks, algorithms, other_algorithms, header, refresh, refresh_floor, cookie, require, .. } = jwt;
+    let Jwt { jwks, algorithms, header, refresh, refresh_floor, cookie, require, .. } = jwt;
     if let Some(name) = cookie.as_ref().filter(|name| !is_token(name)) {
         findings.add("access.jwt.cookie", WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
     }
@@ -149,7 +149,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
     if jwks.split_once("://").is_some_and(|(_, rest)| rest.is_empty() || rest.starts_with('/')) {
         findings.add("access.jwt.jwks", WRONG_VALUE, "`jwks` is a URL without a host");
     }
-    if algorithms.is_empty() && other_algorithms.is_empty() {
+    if algorithms.is_empty() {
         findings.add(
             "access.jwt.algorithms",
             MISSING,

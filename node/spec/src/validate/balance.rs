@@ -25,25 +25,24 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
     }
     self::hash_on("balance.hash_on", hash_on, findings);
     if *hash_on != HashOn::default() && !policy.is_hashing() {
-        let message = format!("`{}` does not hash, so `hash_on` would do nothing", balance.policy_name());
+        let message = format!("`{}` does not hash, so `hash_on` would do nothing", policy.name());
         findings
             .add("balance.hash_on", CONTRADICTION, message)
             .help("write `policy = \"maglev\"`, `\"ring_hash\"` or `\"rendezvous\"`");
     }
     if *per_datagram && !matches!(policy, Policy::RoundRobin | Policy::Random | Policy::Custom(_)) {
-        let message = format!("`{}` can send all datagrams of a client to one target", balance.policy_name());
+        let message = format!("`{}` can send all datagrams of a client to one target", policy.name());
         findings
             .add("balance.per_datagram", CONTRADICTION, message)
             .help("write `policy = \"round_robin\"` or `\"random\"`");
     }
     balance.check_ranges("balance", findings);
-    findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
 }
 
 /// Rejects whatever would move the traffic of a failover pool without a failed check, or could not take effect there.
 pub(super) fn validate_failover(pool: &PoolSettings<'_>, steps: &[u8], findings: &mut Findings) {
     let PoolSettings { balance, outlier, .. } = pool;
-    if !balance.is_failover {
+    if !balance.is_failover() {
         if !balance.failback {
             findings
                 .add("balance.failback", CONTRADICTION, "`failback` applies only to failover")

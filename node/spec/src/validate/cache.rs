@@ -1,7 +1,7 @@
 //! Validates the HTTP cache settings of an app and its routes.
 
 use crate::{
-    AppSpec, Cache, CacheKey, CacheRules, Override, StatusLifetime,
+    AppSpec, Cache, CacheKey, Override, StatusLifetime,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, WRONG_VALUE},
     table::Table as _,
     template::{self, Part},
@@ -17,7 +17,7 @@ const MAX_ITEMS: usize = 20;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     if let Some(cache) = &spec.cache {
-        validate_table(cache, &spec.cache_rules, findings);
+        validate_table(cache, findings);
     }
     let has_cache =
         spec.cache.is_some() || spec.route.iter().any(|route| matches!(route.cache, Override::Set(_)));
@@ -73,10 +73,10 @@ fn validate_key(key: &CacheKey, findings: &mut Findings) {
     }
 }
 
-pub(super) fn validate_table(cache: &Cache, rules: &CacheRules, findings: &mut Findings) {
-    validate_key(&rules.key, findings);
-    findings.check_range("cache.lifetime", rules.lifetime.len(), 0..=MAX_ITEMS);
-    for (index, lifetime) in rules.lifetime.iter().enumerate() {
+pub(super) fn validate_table(cache: &Cache, findings: &mut Findings) {
+    validate_key(&cache.key, findings);
+    findings.check_range("cache.lifetime", cache.lifetime.len(), 0..=MAX_ITEMS);
+    for (index, lifetime) in cache.lifetime.iter().enumerate() {
         let path = format!("cache.lifetime[{index}]");
         lifetime.check_ranges(&path, findings);
         if lifetime.status.is_empty() {

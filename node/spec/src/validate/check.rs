@@ -7,7 +7,7 @@ use super::{
     upstream::validate_tls,
 };
 use crate::{
-    AppSpec, Check, CheckKind, CheckProtocol, CheckStep, Override, PoolSettings, SendProxy,
+    AppSpec, Check, CheckKind, CheckStep, Override, PoolSettings, SendProxy,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     table::Table as _,
 };
@@ -59,7 +59,15 @@ pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut F
             validate_http("check", path, host.as_deref(), expect, findings);
             validate_method(check, findings);
         }
-        CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::None => {
+        CheckKind::Auto
+        | CheckKind::Tcp
+        | CheckKind::Udp
+        | CheckKind::Grpc
+        | CheckKind::None
+        | CheckKind::Postgres
+        | CheckKind::Mysql
+        | CheckKind::Redis
+        | CheckKind::Smtp => {
             for field in check.http_fields() {
                 let message = format!("`check.{field}` applies only to HTTP checks");
                 findings
@@ -81,16 +89,16 @@ fn validate_method(Check { method, body, .. }: &Check, findings: &mut Findings) 
 }
 
 fn validate_login(check: &Check, findings: &mut Findings) {
-    use CheckProtocol::{Mysql, Postgres, Redis};
-    let Check { protocol, user, password, database, role, .. } = check;
-    for (name, is_set, protocols) in [
+    use CheckKind::{Mysql, Postgres, Redis};
+    let Check { kind, user, password, database, role, .. } = check;
+    for (name, is_set, kinds) in [
         ("user", user.is_some(), &[Postgres, Mysql, Redis][..]),
         ("password", password.is_some(), &[Redis]),
         ("database", database.is_some(), &[Postgres]),
         ("role", role.is_some(), &[Redis]),
     ] {
-        if is_set && protocol.is_none_or(|protocol| !protocols.contains(&protocol)) {
-            let types = Vec::from_iter(protocols.iter().map(|protocol| protocol.name())).join(", ");
+        if is_set && !kinds.contains(kind) {
+            let types = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(", ");
             let message = format!("`check.{name}` applies only to checks of type {types}");
             findings.add(&format!("check.{name}"), CONTRADICTION, message);
         }
@@ -102,19 +110,19 @@ fn validate_login(check: &Check, findings: &mut Findings) {
         }
     }
     password.iter().for_each(|password| validate_secret("check.password", password, findings));
-    match (protocol, user, password) {
-        (Some(Mysql), None, _) => findings
+    match (kind, user, password) {
+        (Mysql, None, _) => findings
             .add("check", MISSING, "a MySQL check needs a `user`: the server blocks hosts that do not log in")
             .help("create one without a password or privileges, and write `check = { type = \"mysql\", user = \"flotilla\" }`"),
-        (Some(Redis), Some(_), None) => {
+        (Redis, Some(_), None) => {
             findings.add("check.user", MISSING, "Redis accepts a user only with a password").help("add `password`")
         }
         _ => {}
     }
 }
 
-fn validate_steps(Check { kind, protocol, steps, .. }: &Check, is_udp: bool, findings: &mut Findings) {
-    let is_tcp = matches!(kind, CheckKind::Auto | CheckKind::Tcp) && !is_udp && protocol.is_none();
+fn validate_steps(Check { kind, steps, .. }: &Check, is_udp: bool, findings: &mut Findings) {
+    let is_tcp = matches!(kind, CheckKind::Auto | CheckKind::Tcp) && !is_udp;
     if !steps.is_empty() && !is_tcp {
         findings
             .add("check.steps", CONTRADICTION, "`check.steps` applies only to TCP checks")

@@ -32,7 +32,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings.add("limits.pending_timeout", CONTRADICTION, message).help("set it to at least \"100ms\"");
     }
     let has = |protocol| spec.listen.iter().any(|listen| listen.protocol == protocol);
-    if has(Protocol::Udp) && limits.rates().any(|rate| rate.scope == LimitScope::Fleet) {
+    if has(Protocol::Udp) && limits.rate.iter().any(|rate| rate.scope == LimitScope::Fleet) {
         let message = "this app has a UDP port, whose sessions cannot wait for a fleet-wide rate limit";
         findings
             .add("limits.rate", NOT_SUPPORTED, message)

@@ -137,7 +137,7 @@ fn validate_header_keys(spec: &AppSpec, findings: &mut Findings) {
 
 /// Returns the headers by which a rate limit, a hash or a split tells clients apart, each after its path.
 fn header_keys(spec: &AppSpec) -> Vec<(String, &String)> {
-    let mut rates = Vec::from_iter(spec.limits.rates().map(|rate| ("limits.rate".to_owned(), rate)));
+    let mut rates = Vec::from_iter(spec.limits.rate.iter().map(|rate| ("limits.rate".to_owned(), rate)));
     let mut hashes = vec![("balance.hash_on".to_owned(), &spec.balance.hash_on)];
     for (name, pool) in &spec.pool {
         hashes.extend(pool.balance.iter().map(|own| (format!("pool.{name}.balance.hash_on"), &own.hash_on)));

@@ -116,7 +116,11 @@ pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
     list.edits("request_headers", [&requests.set, &requests.add], Context::RequestHeader);
     list.edits("response_headers", [&responses.set, &responses.add], Context::ResponseHeader);
     list.rules(&spec.response_rule);
-    list.add("cache.key.template", spec.cache_rules.key.template(), Context::Value);
+    list.add(
+        "cache.key.template",
+        spec.cache.as_ref().map_or("", |cache| cache.key.template()),
+        Context::Value,
+    );
     for (table, access) in spec.access_tables() {
         let Some(ForwardAuth { path, request_headers: edits, .. }) = &access.forward else { continue };
         (list.table, list.has_claims) = (format!("{table}.forward."), claims_after(access));
@@ -148,7 +152,11 @@ pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
             if rewrite.regex.is_some() { &rewrite.replace } else { "" },
             Context::Replacement,
         );
-        list.add("cache.key.template", route.cache_rules.key.template(), Context::Value);
+        list.add(
+            "cache.key.template",
+            route.cache.resolve(None).map_or("", |cache| cache.key.template()),
+            Context::Value,
+        );
         if let Some(Files { root, spa, not_found, index, .. }) = &route.files {
             for (field, path) in [("files.root", root), ("files.spa", spa), ("files.not_found", not_found)] {
                 list.add(field, path.as_deref().unwrap_or_default(), Context::Literal);

@@ -71,7 +71,7 @@ pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings)
 }
 
 /// Validates the rate limit settings of an app or a route.
-pub(super) fn rate_limits(rates: &[&Rate], findings: &mut Findings) {
+pub(super) fn rate_limits(rates: &[Rate], findings: &mut Findings) {
     /// Maximum number of rate limits that an app or a route may have. Every request is counted against all of them.
     const MAX_RATE_LIMITS: usize = 8;
     findings.check_range("limits.rate", rates.len(), 0..=MAX_RATE_LIMITS);

@@ -179,7 +179,7 @@ fn validate_connect(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fi
             .add(&path, CONTRADICTION, message)
             .help("add a separate route for CONNECT, with a `pool` or a `split`");
     }
-    if matches.path.is_some() || matches.path_prefix.is_some() || matches.path_regex.is_some() {
+    if matches.path.is_some() || !matches.path_prefix.is_empty() || matches.path_regex.is_some() {
         findings
             .add(&path, CONTRADICTION, "a CONNECT request has no path, so a path condition never matches")
             .help("match on `host`, or add a separate route for CONNECT");
@@ -214,30 +214,18 @@ pub(super) fn check_pool_exists(path: &str, pool: &str, spec: &AppSpec, findings
 
 /// Checks the conditions of a route, and returns how many regular expressions they contain.
 fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
-    let Match {
-        host,
-        path: exact,
-        path_prefix,
-        other_path_prefixes,
-        path_regex,
-        methods,
-        headers,
-        query,
-        expr,
-        ..
-    } = matches;
+    let Match { host, path: exact, path_prefix, path_regex, methods, headers, query, expr, .. } = matches;
     for (index, host) in host.iter().enumerate() {
         if !is_host_pattern(host) {
             let message = format!("`{host}` is not a host name");
             findings.add(&format!("{path}.host[{index}]"), WRONG_VALUE, message).help(&host_hint(host));
         }
     }
-    findings.check_range(&format!("{path}.path_prefix"), matches.path_prefixes().count(), 0..=MAX_PREFIXES);
-    let prefixes =
-        matches.path_prefixes().enumerate().map(|(index, prefix)| match other_path_prefixes.is_empty() {
-            true => ("path_prefix".to_owned(), prefix),
-            false => (format!("path_prefix[{index}]"), prefix),
-        });
+    findings.check_range(&format!("{path}.path_prefix"), path_prefix.len(), 0..=MAX_PREFIXES);
+    let prefixes = path_prefix.iter().enumerate().map(|(index, prefix)| match path_prefix.len() == 1 {
+        true => ("path_prefix".to_owned(), prefix),
+        false => (format!("path_prefix[{index}]"), prefix),
+    });
     for (field, value) in exact.iter().map(|exact| ("path".to_owned(), exact)).chain(prefixes) {
         let query = value.contains('?').then_some("it must not contain a query (`?`)");
         let field_path = format!("{path}.{field}");
@@ -252,7 +240,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
     }
     let paths = [
         ("path", exact.is_some()),
-        ("path_prefix", path_prefix.is_some()),
+        ("path_prefix", !path_prefix.is_empty()),
         ("path_regex", path_regex.is_some()),
     ];
     let mut paths = paths.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name);

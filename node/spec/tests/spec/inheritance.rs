@@ -167,10 +167,12 @@ fn a_stored_table_keeps_its_meaning_but_not_a_cache_key_that_shares_responses() 
     let stored = br#"{"name":"web","listen":["http:80"],"targets":["a:1"],"pool":{"b":{"targets":["b:1"],"check":{"fall":1}}},"check":"/up","route":[{"cache":{}}],"cache":{"default_ttl":"1m","key":{"headers":["x-tenant"]}}}"#;
     let spec = AppSpec::from_stored(stored).unwrap();
     assert_eq!(spec.to_stored(), stored);
-    assert_eq!(spec.cache_key(&spec.route[0]), spec.cache_rules.key);
+    let mut completed = spec.route[0].cache.resolve(None).unwrap().clone();
+    completed.inherit_key(spec.cache.as_ref());
+    assert_eq!(completed.key, spec.cache.as_ref().unwrap().key);
     let applied_again = AppSpec::from_json(&spec.to_json()).unwrap();
-    assert_eq!((&applied_again.pool, &applied_again.route[0].cache), (&spec.pool, &spec.route[0].cache));
-    assert_eq!(applied_again.route[0].cache_rules.key, spec.cache_rules.key);
+    assert_eq!(applied_again.pool, spec.pool);
+    assert_eq!(applied_again.route[0].cache.resolve(None), Some(&completed));
 }
 
 /// A key, and two values that are not its default.

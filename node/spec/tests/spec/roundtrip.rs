@@ -153,12 +153,11 @@ fn balance() -> impl Strategy<Value = Balance> {
         max_age,
         same_site,
     });
-    let rest = (hash_on(), duration(), any::<bool>(), any::<u32>(), option::of(cookie));
+    let rest = (hash_on(), duration(), any::<bool>(), option::of(any::<u32>()), option::of(cookie));
     (policy, option::of(rest)).prop_map(|(policy, rest)| match rest {
         None => Balance { policy, ..Balance::default() },
         Some((hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie)) => Balance {
-            is_failover: zone_aware && policy == Balance::default().policy,
-            policy,
+            policy: if zone_aware && policy == Policy::P2c { Policy::Failover } else { policy },
             hash_on,
             slow_start,
             zone_aware,
@@ -177,7 +176,8 @@ fn check() -> impl Strategy<Value = Check> {
         Just(CheckKind::Udp),
         Just(CheckKind::Http),
         Just(CheckKind::Grpc),
-        Just(CheckKind::None)
+        Just(CheckKind::None),
+        Just(CheckKind::Redis)
     ];
     let path = prop_oneof![Just("/".to_owned()), Just("tcp".to_owned()), "/[a-z]{0,5}", text()];
     let plain = (kind, path).prop_map(|(kind, path)| Check { kind, path, ..Check::default() });
@@ -233,7 +233,7 @@ fn timeouts() -> impl Strategy<Value = Timeouts> {
         tls_handshake: t[7],
         connect: t[0],
         request_header: t[1],
-        response_header: t[2],
+        response_header: Some(t[2]),
         request: t[3],
         idle: t[4],
         tcp_idle: t[5],
@@ -303,7 +303,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
         ];
         collection::btree_map(text(), one, 0..3)
     };
-    let paths = (option::of(text()), option::of(text()), option::of(text()));
+    let paths = (option::of(text()), texts(), option::of(text()));
     let conditions = (values(), values(), option::of(text()));
     let matches =
         (texts(), paths, texts(), conditions).prop_map(|(host, paths, methods, (headers, query, expr))| {
@@ -474,10 +474,12 @@ fn access() -> impl Strategy<Value = Access> {
         issuer: Some(texts[2].clone()),
         any_audience: audience.is_empty(),
         audience,
-        algorithms: if is_shared { vec![JwtAlgorithm::Hs256] } else { Jwt::default().algorithms },
-        other_algorithms: Vec::from_iter(
-            (times[0] > times[1]).then_some(flotilla_spec::OtherJwtAlgorithm::Ps256),
-        ),
+        algorithms: match (is_shared, times[0] > times[1]) {
+            (true, true) => vec![JwtAlgorithm::Hs256, JwtAlgorithm::Ps256],
+            (true, false) => vec![JwtAlgorithm::Hs256],
+            (false, true) => vec![JwtAlgorithm::Ps256],
+            (false, false) => Jwt::default().algorithms,
+        },
         header: texts[3].clone(),
         leeway: times[0],
         refresh: times[1],
@@ -551,8 +553,7 @@ fn limits() -> impl Strategy<Value = Limits> {
             pending_timeout,
             target_soft: counts[4],
             target_hard: counts[5],
-            other_rates: rate.iter().filter(|rate| rate.burst % 2 == 0).cloned().collect(),
-            rate,
+            rate: rate.iter().chain(rate.iter().filter(|rate| rate.burst % 2 == 0)).cloned().collect(),
         },
     )
 }
@@ -687,7 +688,6 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             redirect_https: Default::default(),
             response_headers: Default::default(),
             response_rule: Vec::new(),
-            cache_rules: Default::default(),
             targets,
             pool,
             route,
@@ -775,7 +775,7 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
             log: any.log.map(|_| Log { sample: 0.5, ..Log::default() }),
             trace: None,
             layers: Vec::new(),
-            balance: Balance { panic_threshold: 77, zone_aware: true, ..Balance::default() },
+            balance: Balance { panic_threshold: Some(77), zone_aware: true, ..Balance::default() },
             resolve: Resolve { max_ttl: ms(0) + Duration::from_secs(1), ..Resolve::default() },
             check: Check { timeout: ms(1), rise: 7, ..Check::default() },
             probe: vec![Probe {
@@ -789,7 +789,7 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
             breaker: any.breaker.map(|_| Breaker::default()),
             retry: Retry { attempts: 3, on: vec![RetryOn::Reset, RetryOn::Status(429)], ..Retry::default() },
             timeouts: Timeouts {
-                response_header: ms(2),
+                response_header: Some(ms(2)),
                 request: ms(2) + ms(3),
                 tcp_idle: ms(4),
                 ..Timeouts::default()
@@ -800,8 +800,7 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
                 max_header_fields: 50,
                 pending_timeout: Duration::from_secs(3),
                 target_soft: any.limits.target_soft.min(any.limits.target_hard),
-                rate: any.limits.rate.map(|_| Rate::default()),
-                other_rates: Vec::new(),
+                rate: Vec::from_iter(any.limits.rate.first().map(|_| Rate::default())),
                 buffer_requests: false,
                 max_body_size: Limits::default().max_body_size,
                 max_in_flight: Limits::default().max_in_flight,

@@ -91,7 +91,7 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         hosts: hosts(spec),
         pool_targets: pool_target_addresses(spec, &targets),
         targets,
-        policy: spec.balance.policy_name().to_owned(),
+        policy: spec.balance.policy.name().to_owned(),
         nodes_serving: count(status.serving),
         nodes_placed: count(status.placed),
         unreported: observed.is_none(),

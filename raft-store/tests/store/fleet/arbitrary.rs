@@ -22,7 +22,6 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         redirect_https: Default::default(),
         response_headers: Default::default(),
         response_rule: Vec::new(),
-        cache_rules: Default::default(),
         targets: vec![Target::new("10.0.0.1:80", 100)],
         pool: Default::default(),
         resolve: Default::default(),

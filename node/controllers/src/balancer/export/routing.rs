@@ -72,7 +72,7 @@ pub(super) fn idle_hours(fleet: &Fleet, app: &AppName) -> u64 {
     let Some(spec) = spec_of(fleet, app) else { return IDLE_HOURS_MIN };
     let routes: Vec<_> = spec.route.iter().map(|route| route.timeouts.resolve(&spec.timeouts)).collect();
     let all = routes.iter().chain([&spec.timeouts]);
-    all.flat_map(|one| [one.response_header, one.idle, one.stream_idle, one.tcp_idle, one.tunnel])
+    all.flat_map(|one| [one.effective_response_header(), one.idle, one.stream_idle, one.tcp_idle, one.tunnel])
         .map(|limit| if limit.is_zero() { IDLE_HOURS_MAX } else { limit.as_secs() / 3600 + 1 })
         .fold(IDLE_HOURS_MIN, u64::max)
         .min(IDLE_HOURS_MAX)

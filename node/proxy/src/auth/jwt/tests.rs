@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use flotilla_spec::{self as spec, OtherJwtAlgorithm};
+use flotilla_spec::{self as spec, JwtAlgorithm};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::{Value, json};
 
@@ -293,8 +293,8 @@ fn a_token_is_extracted_from_its_header() {
 
 /// The tokens were signed by Node.js.
 #[test]
-fn an_algorithm_is_accepted_if_either_list_has_it() {
-    use OtherJwtAlgorithm::{Es384, Ps256, Ps384, Ps512, Rs384, Rs512};
+fn only_the_listed_algorithms_are_accepted() {
+    use JwtAlgorithm::{Es384, Ps256, Ps384, Ps512, Rs384, Rs512};
     let examples: Value =
         serde_json::from_str(include_str!("../../../../oidc/testdata/tokens.json")).unwrap();
     let config = spec::Jwt { audience: vec!["client".to_owned()], ..config() };
@@ -303,7 +303,7 @@ fn an_algorithm_is_accepted_if_either_list_has_it() {
         verify_token(
             token,
             &keys(std::slice::from_ref(key)),
-            &spec::Jwt { other_algorithms: vec![other], ..config.clone() },
+            &spec::Jwt { algorithms: [&config.algorithms[..], &[other]].concat(), ..config.clone() },
             950.0,
         )
     };

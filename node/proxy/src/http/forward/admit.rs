@@ -349,7 +349,11 @@ pub(super) async fn request_filters<C: Downstream>(
     let worker_config = Rc::clone(&exchange.worker_config);
     let local = &worker_config.local;
     stop_sharing_readings();
-    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
+    deadline.start(
+        &worker.clock,
+        TimeoutKind::Upstream,
+        exchange.policy().timeouts.effective_response_header(),
+    );
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),
         Destination::Local(_) | Destination::Files(..) => None,

@@ -130,7 +130,7 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
     let is_unsafe = !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE");
     // An unsafe request invalidates its URL under the rules of every route.
     let query = &*match exchange.policy().cache.as_ref().filter(|_| !is_unsafe) {
-        Some(policy) => key::keyed_query(request, &policy.rules.key, &[]),
+        Some(policy) => key::keyed_query(request, &policy.config.key, &[]),
         None => request.path_and_query()[path.len()..].into(),
     };
     let path = if generation.config.raw_paths { path::normalize(path) } else { path.into() };
@@ -231,7 +231,7 @@ pub(super) fn look_up<C: Downstream>(
     let filters = route.and_then(|route| generation.router.route_filters(route));
     let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());
     let of_authz = bufs.policy_state.as_ref().map_or(&[][..], |state| &state.authz_parameters);
-    selector.write(request, (&policy.rules.key, own_parameters), &mut cache.identity);
+    selector.write(request, (&policy.config.key, own_parameters), &mut cache.identity);
     cache.identity.extend(of_authz);
     // A secret changes without a new generation, and may select another account at the target.
     if let Some(hash) = filters.and_then(|filters| filters.request.hash_secrets(request)) {
@@ -252,7 +252,7 @@ pub(super) fn look_up<C: Downstream>(
     let lookup = cache.lookup(policy, request, now);
     let resource = policy.app.partition.load().get(lookup.key);
     let stored = resource.as_ref().and_then(|all| all.select(lookup.selector, request, lookup.credentials));
-    if stored.is_some_and(|stored| key::may_depend_on_dropped(&stored.head, request, &policy.rules.key)) {
+    if stored.is_some_and(|stored| key::may_depend_on_dropped(&stored.head, request, &policy.config.key)) {
         cache.forward(ForwardReason::Bypass);
         return Next::Forward;
     }
@@ -611,7 +611,7 @@ impl CacheExchange {
             }
             Outcome::Shared(response) => {
                 response.is_for(&self.identity[self.key_len..], &bufs.request, self.credentials)
-                    && !key::may_depend_on_dropped(&response.head, &bufs.request, &policy.rules.key)
+                    && !key::may_depend_on_dropped(&response.head, &bufs.request, &policy.config.key)
                     && matches!(self.respond(&response, CacheResult::Collapsed, now, bufs), Next::Respond)
             }
             Outcome::ServerError => self.serve_stale(policy, |it| it.if_error, now, bufs),

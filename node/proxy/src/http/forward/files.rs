@@ -282,7 +282,11 @@ async fn in_time<C: Downstream, T>(
     exchange: &Exchange,
     work: impl Future<Output = T>,
 ) -> Result<T, ProxyError> {
-    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
+    deadline.start(
+        &worker.clock,
+        TimeoutKind::Upstream,
+        exchange.policy().timeouts.effective_response_header(),
+    );
     let mut work = pin!(work);
     poll_fn(|cx| match work.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Ok(output)),

@@ -656,7 +656,7 @@ async fn filter_local_response<C: Downstream>(
     let Some(chain) = &mut exchange.filter_chain else { return page };
     let config = &exchange.worker_config.local.generation.config;
     let Connection { worker, deadline, .. } = connection;
-    deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.response_header);
+    deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.effective_response_header());
     let response = page.unwrap_or_else(|| error.to_response());
     match chain.local_response(&response, exchange.is_head, deadline).await {
         Ok(changed) => Some(changed.unwrap_or(response)),

@@ -266,9 +266,9 @@ impl<F: RequestSource> Attempt<'_, F> {
                         self.blocker = blocker;
                         let timeout = match blocker {
                             Blocker::Endpoint if !self.is_stream => {
-                                min_timeout(self.policy.timeouts.response_header, SEND_TIMEOUT)
+                                min_timeout(self.policy.timeouts.effective_response_header(), SEND_TIMEOUT)
                             }
-                            Blocker::Filter => self.policy.timeouts.response_header,
+                            Blocker::Filter => self.policy.timeouts.effective_response_header(),
                             Blocker::Client | Blocker::Endpoint => self.read_timeout(),
                         };
                         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
@@ -335,7 +335,8 @@ impl<F: RequestSource> Attempt<'_, F> {
 
     fn start_response_timeout(&mut self) {
         let clock = &self.worker.clock;
-        let timeout = min_timeout(self.policy.timeouts.response_header, self.policy.retry.per_try_timeout);
+        let timeout =
+            min_timeout(self.policy.timeouts.effective_response_header(), self.policy.retry.per_try_timeout);
         self.deadline.start(clock, TimeoutKind::Upstream, timeout);
         self.response_deadline = self.deadline.timer.deadline();
         clock.set(&self.deadline.timer, self.response_deadline.min(clock.now() + ACK_CHECK_MILLIS));

@@ -38,8 +38,8 @@ const BURST_MIN: u64 = 100 * NANOS_PER_MILLI;
 /// buckets. The total of unreported requests across all proxies is capped at a bucket's remaining tokens divided by
 /// this number.
 const UNREPORTED_DIVISOR: u64 = 10;
-/// Subtracted from a cached debt that is reported as a lower bound, in nanoseconds. An aggregator of version 0.3 does not
-/// allow for the time that the report has travelled.
+/// Subtracted from a cached debt that is reported as a lower bound, in nanoseconds. It allows for the time
+/// that the report has travelled.
 const DELAY_ALLOWANCE: u64 = 250 * NANOS_PER_MILLI;
 
 /// This proxy's local cache of the token buckets of one fleet-wide rate limit. There is one bucket per key, such as a

@@ -1,6 +1,6 @@
 //! A TCP health check that exchanges messages with the server: the steps of a spec, or those in `protocols`.
 
-use flotilla_spec::{CheckProtocol, CheckStep, Override};
+use flotilla_spec::{CheckKind, CheckStep, Override};
 use futures_util::FutureExt as _;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -35,21 +35,23 @@ pub(super) async fn run(
     let mut connection = Connection { stream: Box::new(stream), buffer: Vec::new(), received_bytes: 0 };
     let mut tls = tls_params(probe)?;
     // Their clients negotiate TLS within the protocol. The traffic's TLS is a tunnel around it.
-    let is_negotiated = matches!(check.tls, Override::Set(_))
-        && matches!(check.protocol, Some(CheckProtocol::Postgres | CheckProtocol::Mysql));
+    let is_negotiated =
+        matches!(check.tls, Override::Set(_)) && matches!(check.kind, CheckKind::Postgres | CheckKind::Mysql);
     if let Some(tls) = tls.take_if(|_| !is_negotiated) {
         connection.start_tls(tls).await?;
     }
     let mut lineage = None;
-    let result = match check.protocol {
-        None => run_steps(&mut connection, &check.steps, stage).await,
-        Some(CheckProtocol::Postgres) => protocols::postgres(&mut connection, check, tls).await,
-        Some(CheckProtocol::Mysql) => protocols::mysql(&mut connection, check, tls, stage).await,
-        Some(CheckProtocol::Redis) => {
-            protocols::redis(&mut connection, check).await.map(|found| lineage = found)
-        }
-        Some(CheckProtocol::Smtp) => protocols::smtp(&mut connection).await,
-        Some(other) => Err(format!("no check for {}", other.name()).into()),
+    let result = match check.kind {
+        CheckKind::Postgres => protocols::postgres(&mut connection, check, tls).await,
+        CheckKind::Mysql => protocols::mysql(&mut connection, check, tls, stage).await,
+        CheckKind::Redis => protocols::redis(&mut connection, check).await.map(|found| lineage = found),
+        CheckKind::Smtp => protocols::smtp(&mut connection).await,
+        CheckKind::Auto
+        | CheckKind::Tcp
+        | CheckKind::Udp
+        | CheckKind::Http
+        | CheckKind::Grpc
+        | CheckKind::None => run_steps(&mut connection, &check.steps, stage).await,
     };
     connection.close();
     result.map(|()| lineage)

@@ -26,7 +26,7 @@ use crate::{
 impl PoolTask {
     /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
     pub(super) fn publish(&mut self) -> bool {
-        let (endpoints, selection, displaced) = match self.config.balance.is_failover {
+        let (endpoints, selection, displaced) = match self.config.balance.is_failover() {
             true => self.select_active(),
             false => {
                 let (endpoints, selection) = self.select_endpoints();

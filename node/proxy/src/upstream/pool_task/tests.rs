@@ -210,7 +210,8 @@ async fn every_mode_finds_the_best_server_that_is_up_after_any_failures() {
     for (target, mode) in TARGETS.into_iter().flat_map(|one| modes.map(|mode| (one, mode))) {
         for priorities in [[0, 0, 0], [0, 0, 1], [1, 0, 1], [0, 1, 2]] {
             let (task, listed) = (&mut with_backup(target), Vec::from_iter((1..=3_u16).zip(priorities)));
-            (task.config.resolve.mode, task.check.fall, task.config.balance.panic_threshold) = (mode, 1, 0);
+            (task.config.resolve.mode, task.check.fall, task.config.balance.panic_threshold) =
+                (mode, 1, None);
             task.targets.pop();
             for up in (0..64_u16).flat_map(|pair| [pair / 8, pair % 8]) {
                 let (is_up, mut chosen) = (|port: u16| up & (1 << (port - 1)) != 0, Vec::new());

@@ -109,7 +109,7 @@ async fn each_worker_makes_its_first_call_before_the_version_serves_and_with_its
     let (mut config, _) = app(Protocol::Http, &[slow.address]);
     // This pool has no endpoint until its name is resolved and checked.
     config.pools.insert("svc".into(), PoolSettings::new([format!("localhost:{}", slow.address.port())]));
-    (config.filters, config.timeouts.response_header) = (calling('A', AT_START), DELAY);
+    (config.filters, config.timeouts.response_header) = (calling('A', AT_START), Some(DELAY));
     proxy.prepare(config).await.unwrap();
     eventually("both workers get a response", || calls.lock().unwrap().len() == 2).await;
 }

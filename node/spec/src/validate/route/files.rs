@@ -201,10 +201,10 @@ fn validate_fall_through(
 }
 
 fn validate_internal(path: &str, (route, files): (&Route, &Files), findings: &mut Findings) {
-    let Match { path: exact, path_prefix, other_path_prefixes, path_regex, .. } = route.matches.clone();
+    let Match { path: exact, path_prefix, path_regex, .. } = route.matches.clone();
     let plain = Route {
         name: route.name.clone(),
-        matches: Match { path: exact, path_prefix, other_path_prefixes, path_regex, ..Match::default() },
+        matches: Match { path: exact, path_prefix, path_regex, ..Match::default() },
         rewrite: route.rewrite.clone(),
         files: Some(files.clone()),
         ..Route::default()

@@ -27,12 +27,12 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
                 .add("filter", UNKNOWN_NAME, format!("the app has no filter `{name}`"))
                 .help("a route lists filters by the `name` of their `[[app.filter]]`");
         }
-        resilience::rate_limits(&limits.rate.iter().collect::<Vec<_>>(), findings);
+        resilience::rate_limits(&limits.rate, findings);
         let effective = RouteTimeouts { request: timeout.or(timeouts.request), ..timeouts.clone() }
             .resolve(&spec.timeouts);
         if *timeouts != RouteTimeouts::default() {
             // An inherited `response_header` that is longer than the route's `request` is not a mistake.
-            let response_header = timeouts.response_header.unwrap_or(Timeouts::default().response_header);
+            let response_header = timeouts.response_header;
             validate_timeouts(&Timeouts { response_header, ..effective.clone() }, findings);
         }
         if let Some(retry) = retry {
@@ -42,7 +42,7 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
             cors::validate(cors, findings);
         }
         if let Override::Set(cache) = cache {
-            cache::validate_table(cache, &route.cache_rules, findings);
+            cache::validate_table(cache, findings);
         }
         if route.share_cache && cache.resolve(spec.cache.as_ref()).is_none() {
             findings

@@ -31,7 +31,7 @@ pub(in crate::api::grpc) fn prepare_change(
         (false, None) => return Err(ApiError::NoSuchTarget { app, target }.into()),
     };
     let pools = stored.spec.pools().filter(|pool| pool.targets.iter().any(|one| one.address == target));
-    let is_only_failover = pools.map(|pool| pool.balance.is_failover).min() == Some(true);
+    let is_only_failover = pools.map(|pool| pool.balance.is_failover()).min() == Some(true);
     if is_only_failover && matches!(order, TargetOverride::Weigh(Some(1..))) {
         return Err(Status::invalid_argument(format!(
             "app `{app}` uses `failover`, which has no weights: reorder its targets, or drain one"

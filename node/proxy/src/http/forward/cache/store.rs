@@ -224,7 +224,7 @@ impl OwnFetch {
         self.traits.forbids_storing |= upstream.is_private();
         let status = response.status();
         let policy = self.fetch.policy();
-        self.traits.forbids_storing |= key::may_depend_on_dropped(response, request, &policy.rules.key)
+        self.traits.forbids_storing |= key::may_depend_on_dropped(response, request, &policy.config.key)
             || key::sets_own_cookie(response, &policy.key_parts);
         if let Some(stale) = self.stale.take_if(|_| ends_stale_serving(status)) {
             self.fetch.remove(&stale);
@@ -329,14 +329,8 @@ impl OwnFetch {
         let delay = now.saturating_sub(self.fetch.requested_at());
         let arrival = Arrival { unix_seconds: since_epoch.as_secs(), delay };
         let policy = self.fetch.policy();
-        freshness::evaluate(
-            (&policy.config, &policy.rules.lifetime),
-            &policy.credential_headers,
-            self.traits,
-            response,
-            arrival,
-        )
-        .filter(|_| !self.fetch.varies_on_rewritten_header(response))
+        freshness::evaluate(&policy.config, &policy.credential_headers, self.traits, response, arrival)
+            .filter(|_| !self.fetch.varies_on_rewritten_header(response))
     }
 
     /// Passes a fetched response to the concurrent requests that are waiting for it (request collapsing). If the
