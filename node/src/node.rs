@@ -44,7 +44,7 @@ use crate::{
     },
     config::Config,
     coordinator::{self, CoordinatorContext},
-    discovery,
+    discovery::{self, EndpointExchange},
     error::ApiError,
     host::{allocator, fd_limit},
     limits::FleetLimits,
@@ -136,8 +136,9 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         // The control plane has already validated host name ownership, and numbers generations by log index.
         names: NamesPolicy::NewestGeneration,
     };
-    let proxy = Proxy::start_with(settings, extensions::registered(Some(&config)))
-        .context("failed to start the traffic workers")?;
+    let mut extensions = extensions::registered();
+    let endpoints = discovery::register(&mut extensions.sources, Some(&config));
+    let proxy = Proxy::start_with(settings, extensions).context("failed to start the traffic workers")?;
     // The node serves its saved state before it can learn of cache purges.
     proxy.caches().set_synced(None);
     let control = tokio::runtime::Builder::new_multi_thread()
@@ -146,7 +147,8 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         .enable_all()
         .build()
         .context("failed to start the control plane runtime")?;
-    let run = async { Box::pin(Node::start(config, proxy, exporter, old_process)).await?.run().await };
+    let run =
+        async { Box::pin(Node::start(config, proxy, endpoints, exporter, old_process)).await?.run().await };
     match control.block_on(run) {
         Ok(Some(signals)) => supervisor::exec_supervisor(control, signals),
         ended => {
@@ -215,7 +217,13 @@ struct Node {
 }
 
 impl Node {
-    fn new(config: Config, proxy: Proxy, exporter: Exporter, upgrades: UpgradeState) -> Self {
+    fn new(
+        config: Config,
+        proxy: Proxy,
+        endpoints: Arc<EndpointExchange>,
+        exporter: Exporter,
+        upgrades: UpgradeState,
+    ) -> Self {
         let (replica, replica_watch) = watch::channel(None);
         let (requests_in, requests) = mpsc::channel(1);
         let (serving, serving_watch) = watch::channel(None);
@@ -247,6 +255,7 @@ impl Node {
             config,
             ticket_keys: Arc::new(SharedTicketKeys::new(proxy.clone())),
             proxy,
+            endpoints,
             secrets,
             credentials,
             membership,
@@ -481,7 +490,7 @@ impl Node {
         );
         self.draining_tasks = JoinSet::new();
         let connector = self.shared.membership.connector.clone();
-        discovery::peers::connect(desired.subscribe(), connector.clone());
+        self.shared.endpoints.connect(desired.subscribe(), connector.clone());
         let (sessions, replica) = (self.shared.oidc_sessions.clone(), self.replica.subscribe());
         self.draining_tasks.spawn(sessions.run(connector.clone(), desired.subscribe(), replica).boxed());
         self.draining_tasks.spawn(self.shared.limits.clone().run(connector, desired.subscribe()).boxed());

@@ -60,10 +60,10 @@ impl Standalone {
     pub fn start(config: ProxyConfig, certificates: PathBuf, logs: PathBuf) -> anyhow::Result<Self> {
         fd_limit::raise_nofile();
         allocator::disable_huge_pages();
-        let proxy = Proxy::start_with(
-            ProxyConfig { give_back: allocator::release_memory, ..config },
-            extensions::registered(None),
-        )?;
+        let mut extensions = extensions::registered();
+        crate::discovery::register(&mut extensions.sources, None);
+        let proxy =
+            Proxy::start_with(ProxyConfig { give_back: allocator::release_memory, ..config }, extensions)?;
         // `check_shared_ports` compares the settings that the apps end up with.
         proxy.allow_mixed_port_settings();
         // Without a cluster there are no stored secrets.

@@ -49,7 +49,6 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
             "flotilla-raft-store",
             "flotilla-node-core",
             "flotilla-node-certificates",
-            "flotilla-node-discovery",
         ],
     ),
     (

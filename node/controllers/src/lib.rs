@@ -11,7 +11,6 @@ use flotilla_node_certificates as certificates;
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 use flotilla_node_core::testing;
 use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
-use flotilla_node_discovery as discovery;
 
 pub mod agent;
 pub mod balancer;

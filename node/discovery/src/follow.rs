@@ -1,7 +1,7 @@
 //! The loop that all service discovery sources share: it publishes the discovered endpoints, retries with backoff, and
 //! reports outages.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_node_core::telemetry::metrics;
 use flotilla_proxy::{DiscoveredEndpoint, Endpoints};
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use crate::{
     DOCKER, Transport,
     client::{StatusError, retry_after},
-    peers::SharedAnswer,
+    peers::{EndpointExchange, SharedAnswer},
 };
 
 /// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
@@ -79,26 +79,27 @@ pub(crate) async fn follow<W: Watcher>(
     settings: W::Settings,
     target: String,
     endpoints: Endpoints,
+    exchange: Arc<EndpointExchange>,
 ) {
     let ping = || async {
         let _permit = PINGS.acquire().await;
         // A source that refuses the request for lack of a permission does not hang.
         W::ping(&settings).await.err().is_none_or(|error| error.is::<StatusError>())
     };
+    let shared = SharedAnswer::new(exchange, target.clone(), Transport::of(&endpoints));
     // Neither ends.
     tokio::select! {
-        () = report(watcher, target, &endpoints) => {}
+        () = report(watcher, target, &endpoints, shared) => {}
         never = endpoints.ping_on_vacancy(ping) => match never {},
     }
 }
 
-async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoints) {
+async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoints, shared: SharedAnswer) {
     let (mut outage, mut backoff) = (Outage::new(W::SOURCE), Backoff::default());
     let publish = |snapshot: Snapshot| match snapshot {
         Ok(found) => endpoints.set_discovered(found),
         Err(reason) => endpoints.clear(reason),
     };
-    let shared = SharedAnswer::new(format!("{} {target}", Transport::of(endpoints).name()));
     // Whether the endpoints in use are not from this process's source. Each node has its own container engine.
     let mut is_stored = W::SOURCE != DOCKER && endpoints.has_last_known();
     if let Some(port) = endpoints.last_known_port() {

@@ -13,6 +13,7 @@ use std::{future::ready, sync::Arc};
 
 use flotilla_node_core::config::Config;
 use flotilla_proxy::{Endpoints, Source, Sources};
+use flotilla_spec::Target;
 use futures_util::future::BoxFuture;
 
 use self::{
@@ -29,32 +30,42 @@ mod follow;
 mod kubernetes;
 #[cfg(test)]
 mod mock_server;
-pub mod peers;
+mod peers;
+
+pub use peers::EndpointExchange;
 
 /// Name of the service discovery source for Docker containers. An embedding program may replace this source.
-pub const DOCKER: &str = "docker";
+const DOCKER: &str = Target::DOCKER_SOURCE;
 
 /// Registers the built-in service discovery sources. Without a node configuration, they use only environment variables
-/// and do not cache endpoints on disk.
-pub fn register(sources: &mut Sources, config: Option<&Config>) {
+/// and do not cache endpoints on disk. Returns the exchange through which they share endpoints with other nodes.
+pub fn register(sources: &mut Sources, config: Option<&Config>) -> Arc<EndpointExchange> {
+    let exchange = Arc::<EndpointExchange>::default();
     config.inspect(|config| sources.store_in(config.data_dir.join("discovery")));
     let (kubernetes, consul) =
         config.map(|config| (config.kubernetes.clone(), config.consul.clone())).unwrap_or_default();
     if !sources.names().any(|name| name == DOCKER) {
-        sources.register(DOCKER, BuiltIn::<DockerWatcher>(()));
+        sources.register(DOCKER, BuiltIn::<DockerWatcher> { settings: (), exchange: exchange.clone() });
     }
-    sources.register("k8s:", BuiltIn::<KubernetesWatcher>(Arc::new(KubernetesApi::new(kubernetes))));
-    sources.register("consul:", BuiltIn::<ConsulWatcher>(Arc::new(ConsulAgent::new(consul))));
+    let settings = Arc::new(KubernetesApi::new(kubernetes));
+    sources.register("k8s:", BuiltIn::<KubernetesWatcher> { settings, exchange: exchange.clone() });
+    let settings = Arc::new(ConsulAgent::new(consul));
+    sources.register("consul:", BuiltIn::<ConsulWatcher> { settings, exchange: exchange.clone() });
+    exchange
 }
 
 /// A built-in service discovery source, such as Docker, that runs one [`Watcher`] for each upstream target.
-struct BuiltIn<W: Watcher>(W::Settings);
+struct BuiltIn<W: Watcher> {
+    settings: W::Settings,
+    exchange: Arc<EndpointExchange>,
+}
 
 impl<W: Watcher> Source for BuiltIn<W> {
     fn follow(&self, query: &str, endpoints: Endpoints) -> BoxFuture<'static, ()> {
-        match W::new(&self.0, query, Transport::of(&endpoints), endpoints.family()) {
+        match W::new(&self.settings, query, Transport::of(&endpoints), endpoints.family()) {
             Ok(watcher) => {
-                Box::pin(follow(watcher, self.0.clone(), format!("{}:{query}", W::SOURCE), endpoints))
+                let target = format!("{}:{query}", W::SOURCE);
+                Box::pin(follow(watcher, self.settings.clone(), target, endpoints, self.exchange.clone()))
             }
             Err(error) => {
                 endpoints.clear(error);
@@ -69,7 +80,7 @@ impl<W: Watcher> Source for BuiltIn<W> {
 }
 
 /// The transport protocol with which an app connects to its discovered endpoints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Transport {
     Tcp,
     Udp,

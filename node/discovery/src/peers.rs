@@ -1,101 +1,114 @@
 //! Lets a node that has started without its registry take the endpoints from another node. Its stored addresses may
-//! have gone to other apps while it was stopped.
-//!
-//! Query and answer travel in the metadata of a pre-vote request, which has no effect and needs no leader. Version 0.4
-//! ignores them.
+//! have gone to other apps while it was stopped. The query needs no leader.
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use flotilla_api::v1::CanvassRequest;
+use flotilla_api::v1;
 use flotilla_node_core::raft::peer::{Connector, Peers, channel::PeerChannel};
 use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_raft_store::{LastKnownGood, NodeId};
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use tokio::{sync::watch, time::sleep};
-use tonic::{
-    Request,
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::Status;
 
-const METADATA_KEY: &str = "flotilla-endpoints-bin";
-/// Further endpoints are left out, because HTTP/2 headers are limited to 16 KiB, in Base64.
-const ANSWER_BYTES_MAX: usize = 10_000;
+use crate::Transport;
+
 /// How many nodes are queried at once. Each retry of the source chooses others.
 const PEERS_MAX: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The current answers of this node's sources, by target and watcher.
-static CONFIRMED: Mutex<BTreeMap<(String, u64), Vec<DiscoveredEndpoint>>> = Mutex::new(BTreeMap::new());
-static CLUSTER: OnceLock<(watch::Receiver<LastKnownGood>, Connector)> = OnceLock::new();
-/// With the log index of the state that their addresses are from.
-static CHANNELS: Mutex<Option<(u64, Arc<Peers>)>> = Mutex::new(None);
-
-/// Address, weight, zone, whether the endpoint is terminating, and host.
-type Row = (SocketAddr, u16, Option<String>, bool, Option<String>);
-
-/// Makes the members of the served state the peers of this process.
-pub fn connect(served: watch::Receiver<LastKnownGood>, connector: Connector) {
-    drop(CLUSTER.set((served, connector)));
+/// The endpoints that this node offers to the other members, and its connections for querying theirs.
+#[derive(Default)]
+pub struct EndpointExchange {
+    /// The current answers of this node's sources.
+    confirmed: Mutex<BTreeMap<WatcherKey, Vec<DiscoveredEndpoint>>>,
+    /// `None` until the node serves a cluster's state.
+    cluster: Mutex<Option<Cluster>>,
 }
 
-/// Adds the endpoints to a response, if the request names a target for which this node has a current answer.
-pub fn respond(request: &MetadataMap, response: &mut MetadataMap) -> Option<()> {
-    let target = String::from_utf8(request.get_bin(METADATA_KEY)?.to_bytes().ok()?.to_vec()).ok()?;
-    let mut found = lock(&CONFIRMED).range((target.clone(), 0)..=(target, u64::MAX)).next()?.1.clone();
-    found.sort_by_key(|one| one.is_terminating);
-    let mut answer = Vec::new();
-    for one in found {
-        let row: Row = (one.address, one.weight, one.zone, one.is_terminating, one.host);
-        let row = serde_json::to_vec(&row).ok()?;
-        if answer.len() + row.len() <= ANSWER_BYTES_MAX {
-            answer.extend(row);
-        }
+/// A target, its transport, and a number that tells its watchers apart.
+type WatcherKey = (String, Transport, u64);
+
+struct Cluster {
+    served: watch::Receiver<LastKnownGood>,
+    connector: Connector,
+    /// With the log index of the state that their addresses are from.
+    channels: Option<(u64, Arc<Peers>)>,
+}
+
+impl EndpointExchange {
+    /// Makes the members of the served state the nodes to query.
+    pub fn connect(&self, served: watch::Receiver<LastKnownGood>, connector: Connector) {
+        *lock(&self.cluster) = Some(Cluster { served, connector, channels: None });
     }
-    response.insert_bin(METADATA_KEY, MetadataValue::from_bytes(&answer));
-    Some(())
+
+    /// Handles the query of another node. Fails unless this node has a current answer for the target.
+    pub fn handle_query(&self, request: v1::GetEndpointsRequest) -> Result<v1::GetEndpointsReply, Status> {
+        let transport = if request.udp { Transport::Udp } else { Transport::Tcp };
+        let watchers = (request.target.clone(), transport, 0)..=(request.target, transport, u64::MAX);
+        let found = lock(&self.confirmed).range(watchers).next().map(|(_, found)| found.clone());
+        let found = found.ok_or_else(|| Status::not_found("no current endpoints for this target"))?;
+        Ok(v1::GetEndpointsReply { endpoints: found.into_iter().map(to_pb).collect() })
+    }
+}
+
+impl Cluster {
+    fn choose_peers(&mut self) -> (Arc<Peers>, Vec<NodeId>) {
+        let LastKnownGood { identity, fleet } = self.served.borrow().clone();
+        let mut nodes = Vec::from_iter(fleet.current_members().map(|(node, _)| node));
+        nodes.retain(|node| *node != identity.node);
+        nodes.sort_by_cached_key(|_| rand::random::<u32>());
+        nodes.truncate(PEERS_MAX);
+        self.channels.take_if(|(index, peers)| (*index, peers.me) != (fleet.index, identity.node));
+        let (_, peers) = self.channels.get_or_insert_with(|| {
+            let (_, members) = watch::channel(fleet.clone());
+            (fleet.index, Peers::new(identity.cluster, identity.node, members, self.connector.clone()))
+        });
+        (peers.clone(), nodes)
+    }
 }
 
 /// One watcher's entry among the answers that other nodes can query.
-pub(crate) struct SharedAnswer((String, u64));
+pub(crate) struct SharedAnswer {
+    exchange: Arc<EndpointExchange>,
+    key: WatcherKey,
+}
 
 impl SharedAnswer {
-    pub(crate) fn new(target: String) -> Self {
-        Self((target, rand::random()))
+    pub(crate) fn new(exchange: Arc<EndpointExchange>, target: String, transport: Transport) -> Self {
+        Self { exchange, key: (target, transport, rand::random()) }
     }
 
     /// `None` = the source has not confirmed the endpoints in use.
     pub(crate) fn set(&self, found: Option<Vec<DiscoveredEndpoint>>) {
+        let mut confirmed = lock(&self.exchange.confirmed);
         match found {
-            Some(found) => lock(&CONFIRMED).insert(self.0.clone(), found),
-            None => lock(&CONFIRMED).remove(&self.0),
+            Some(found) => confirmed.insert(self.key.clone(), found),
+            None => confirmed.remove(&self.key),
         };
     }
 
     /// Returns the endpoints according to the other nodes.
     pub(crate) async fn fetch(&self) -> Option<Vec<DiscoveredEndpoint>> {
-        let (peers, nodes) = choose_peers()?;
+        let (peers, nodes) = lock(&self.exchange.cluster).as_mut()?.choose_peers();
         let queries: FuturesUnordered<_> =
             nodes.into_iter().map(|node| self.fetch_from(&peers, node)).collect();
         choose_answer(queries.take_until(sleep(TIMEOUT)).filter_map(std::future::ready)).await
     }
 
     async fn fetch_from(&self, peers: &Peers, node: NodeId) -> Option<Vec<DiscoveredEndpoint>> {
-        let mut request = Request::new(CanvassRequest { envelope: peers.envelope(node), last_log_id: None });
-        *request.metadata_mut() = self.query();
         let mut client = peers.client_on(node, PeerChannel::Forwarded).ok()?;
-        parse_answer(client.canvass(request).await.ok()?.metadata())
+        from_pb(client.get_endpoints(self.query(peers.envelope(node))).await.ok()?.into_inner())
     }
 
-    fn query(&self) -> MetadataMap {
-        let mut query = MetadataMap::new();
-        query.insert_bin(METADATA_KEY, MetadataValue::from_bytes(self.0.0.as_bytes()));
-        query
+    fn query(&self, envelope: Option<v1::Envelope>) -> v1::GetEndpointsRequest {
+        let (target, transport, _) = &self.key;
+        v1::GetEndpointsRequest { envelope, target: target.clone(), udp: *transport == Transport::Udp }
     }
 }
 
@@ -120,32 +133,25 @@ async fn choose_answer(
     (empty > 1).then(Vec::new)
 }
 
-fn choose_peers() -> Option<(Arc<Peers>, Vec<NodeId>)> {
-    let (served, connector) = CLUSTER.get()?;
-    let LastKnownGood { identity, fleet } = served.borrow().clone();
-    let mut nodes = Vec::from_iter(fleet.current_members().map(|(node, _)| node));
-    nodes.retain(|node| *node != identity.node);
-    nodes.sort_by_cached_key(|_| rand::random::<u32>());
-    nodes.truncate(PEERS_MAX);
-    let mut channels = lock(&CHANNELS);
-    channels.take_if(|(index, peers)| (*index, peers.me) != (fleet.index, identity.node));
-    let (_, peers) = channels.get_or_insert_with(|| {
-        let (_, members) = watch::channel(fleet.clone());
-        (fleet.index, Peers::new(identity.cluster.clone(), identity.node, members, connector.clone()))
-    });
-    Some((peers.clone(), nodes))
+fn to_pb(endpoint: DiscoveredEndpoint) -> v1::DiscoveredEndpoint {
+    v1::DiscoveredEndpoint {
+        address: endpoint.address.to_string(),
+        weight: endpoint.weight.into(),
+        zone: endpoint.zone,
+        terminating: endpoint.is_terminating,
+        host: endpoint.host,
+    }
 }
 
-fn parse_answer(response: &MetadataMap) -> Option<Vec<DiscoveredEndpoint>> {
-    let answer = response.get_bin(METADATA_KEY)?.to_bytes().ok()?;
-    let rows = serde_json::Deserializer::from_slice(&answer).into_iter::<Row>();
-    rows.map(|row| {
-        let (address, weight, zone, is_terminating, host) = row.ok()?;
-        let mut one = DiscoveredEndpoint::new(address);
-        (one.weight, one.zone, one.is_terminating, one.host) = (weight, zone, is_terminating, host);
+/// Returns `None` if any endpoint is invalid.
+fn from_pb(reply: v1::GetEndpointsReply) -> Option<Vec<DiscoveredEndpoint>> {
+    let convert = |v1::DiscoveredEndpoint { address, weight, zone, terminating, host }| {
+        let mut one = DiscoveredEndpoint::new(address.parse().ok()?);
+        (one.weight, one.zone, one.is_terminating, one.host) =
+            (weight.try_into().ok()?, zone, terminating, host);
         Some(one)
-    })
-    .collect()
+    };
+    reply.endpoints.into_iter().map(convert).collect()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -168,22 +174,21 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_gets_only_a_confirmed_answer_even_if_it_is_empty_and_a_long_one_in_part() {
-        let [own, peer, other] = ["a", "a", "b"].map(|target| SharedAnswer::new(target.to_owned()));
-        let fetch = |from: &SharedAnswer| {
-            let mut response = MetadataMap::new();
-            respond(&from.query(), &mut response);
-            parse_answer(&response)
+    fn a_peer_gets_only_a_confirmed_answer_for_its_target_and_transport_even_if_it_is_empty() {
+        let exchange = Arc::<EndpointExchange>::default();
+        let peer = SharedAnswer::new(exchange.clone(), "a".to_owned(), Transport::Tcp);
+        let fetch = |target: &str, transport| {
+            let own = SharedAnswer::new(Arc::default(), target.to_owned(), transport);
+            from_pb(exchange.handle_query(own.query(None)).ok()?)
         };
         let mut one = DiscoveredEndpoint::new(([10, 0, 0, 1], 80).into());
         (one.weight, one.zone, one.is_terminating, one.host) = (3, Some("z".into()), true, Some("h".into()));
-        for found in [Some(Vec::new()), None, Some(vec![one.clone(); 2])] {
+        for found in [Some(Vec::new()), None, Some(vec![one; 1_000])] {
             peer.set(found.clone());
-            assert_eq!((fetch(&own), fetch(&other)), (found, None));
+            assert_eq!(fetch("a", Transport::Tcp), found);
+            assert_eq!((fetch("b", Transport::Tcp), fetch("a", Transport::Udp)), (None, None));
         }
-        peer.set(Some(vec![one; 1_000]));
-        assert!((100..1_000).contains(&fetch(&own).unwrap().len()));
         drop(peer);
-        assert_eq!(fetch(&own), None);
+        assert_eq!(fetch("a", Transport::Tcp), None);
     }
 }

@@ -23,6 +23,7 @@ use crate::{
     },
     config::Config,
     coordinator::CoordinatorStatus,
+    discovery::EndpointExchange,
     error::ApiError,
     limits::FleetLimits,
     raft::replica::Replica,
@@ -47,6 +48,7 @@ pub(crate) struct NodeContext(Arc<dyn AsRef<Components> + Send + Sync>);
 pub(crate) struct Components {
     pub(crate) config: Arc<Config>,
     pub(crate) proxy: Proxy,
+    pub(crate) endpoints: Arc<EndpointExchange>,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) dashboard_tokens: Arc<DashboardTokens>,
     pub(crate) secrets: Arc<DecryptedSecrets>,

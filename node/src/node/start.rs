@@ -9,7 +9,10 @@
 //! An upgrade changes only where the last known good state and the sockets come from. A member needs no writable disk for
 //! any step.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
@@ -27,6 +30,7 @@ use crate::{
     balancer::local::Start,
     cluster::{join, rejoin::Rejoin},
     config::Config,
+    discovery::EndpointExchange,
     host::{data_dir, sockets},
     raft::disk,
     restrictions, security,
@@ -86,11 +90,12 @@ impl Node {
     pub(super) async fn start(
         config: Config,
         proxy: Proxy,
+        endpoints: Arc<EndpointExchange>,
         exporter: Exporter,
         old_process: Option<OldProcess>,
     ) -> anyhow::Result<Self> {
         let supervisor = old_process.as_ref().and_then(OldProcess::supervisor);
-        let mut node = Self::new(config, proxy, exporter, UpgradeState::new(supervisor));
+        let mut node = Self::new(config, proxy, endpoints, exporter, UpgradeState::new(supervisor));
         let Some(mut old_process) = old_process else {
             node.open(None).await?;
             return Ok(node);

@@ -9,11 +9,6 @@ use std::{
 use flotilla_proxy::{Extensions, Strategies};
 use flotilla_spec::{AppSpec, Policy, Target};
 
-use crate::{
-    config::Config,
-    discovery::{self, DOCKER},
-};
-
 static REGISTERED: OnceLock<Extensions> = OnceLock::new();
 
 /// The names of the extensions (such as custom middleware layers and service discovery sources) registered in this
@@ -28,11 +23,8 @@ pub fn extend(extensions: Extensions) {
     drop(REGISTERED.set(extensions));
 }
 
-/// Returns the registered extensions and the built-in discovery sources. `config` is `None` for a proxy without a cluster.
-pub fn registered(config: Option<&Config>) -> Extensions {
-    let mut extensions = REGISTERED.get().cloned().unwrap_or_default();
-    discovery::register(&mut extensions.sources, config);
-    extensions
+pub fn registered() -> Extensions {
+    REGISTERED.get().cloned().unwrap_or_default()
 }
 
 pub fn names() -> Arc<BTreeSet<String>> {
@@ -45,7 +37,7 @@ fn names_of(extensions: &Extensions) -> BTreeSet<String> {
     let built_in: BTreeSet<&str> = defaults.names().collect();
     let strategies = strategies.names().filter(|name| !built_in.contains(name)).map(strategy);
     let layers = layers.names().map(layer);
-    let sources = sources.names().filter(|name| *name != DOCKER).map(source);
+    let sources = sources.names().filter(|name| *name != Target::DOCKER_SOURCE).map(source);
     strategies.chain(layers).chain(signers.names().map(signer)).chain(sources).collect()
 }
 
@@ -85,8 +77,11 @@ pub fn required_by(spec: &AppSpec) -> Vec<String> {
     let layers = spec.layers.iter().map(|name| layer(name));
     let targets = spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));
     let targets = targets.filter(|target| target.registry().is_none());
-    let mut sources: Vec<String> =
-        targets.filter_map(Target::source).filter(|name| *name != DOCKER).map(source).collect();
+    let mut sources: Vec<String> = targets
+        .filter_map(Target::source)
+        .filter(|name| *name != Target::DOCKER_SOURCE)
+        .map(source)
+        .collect();
     sources.dedup();
     custom_strategies
         .chain(layers)

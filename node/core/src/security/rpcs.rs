@@ -162,6 +162,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         | RpcMethod::PeerBalance
         | RpcMethod::PeerIdentify
         | RpcMethod::PeerRefused
+        | RpcMethod::PeerGetEndpoints
         | RpcMethod::TicketKeysExchange => requires(Permission::Member),
         RpcMethod::PeerRecall => requires(Permission::MemberOrFormer),
     }

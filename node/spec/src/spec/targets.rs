@@ -29,6 +29,9 @@ pub struct Target {
 }
 
 impl Target {
+    /// The [source](Self::source) of targets that are containers.
+    pub const DOCKER_SOURCE: &str = "docker";
+
     /// Returns the service discovery source of the target: `docker`, `k8s`, `consul`, or a custom source that is
     /// compiled into the nodes. Returns `None` for an address or a DNS name.
     pub fn source(&self) -> Option<&str> {
@@ -42,7 +45,7 @@ impl Target {
                 .address
                 .strip_prefix("docker:")
                 .filter(|rest| rest.parse::<u16>().is_err())
-                .map(|_| "docker"),
+                .map(|_| Self::DOCKER_SOURCE),
         }
     }
 
@@ -228,6 +231,9 @@ pub enum HashOn {
 }
 
 impl Target {
+    /// The [source](Self::source) of targets that are containers.
+    pub const DOCKER_SOURCE: &str = "docker";
+
     /// Makes a target with this address and weight, and defaults for everything else.
     pub fn new(address: impl Into<String>, weight: u32) -> Self {
         Self { weight, ..Self::with_defaults(address.into()) }

@@ -24,7 +24,6 @@ use crate::{
         sync::{self, SyncError},
     },
     cluster::{self, enable_mtls},
-    discovery,
     error::ApiError,
     raft::{
         self,
@@ -117,12 +116,10 @@ impl Peer for Service {
         &self,
         request: Request<v1::CanvassRequest>,
     ) -> Result<Response<v1::CanvassReply>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let request = request.into_inner();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let last = request.last_log_id.map(raft::convert::log_id);
-        let mut response = Response::new(replica.handle_pre_vote(from, last));
-        discovery::peers::respond(&metadata, response.metadata_mut());
-        Ok(response)
+        Ok(Response::new(replica.handle_pre_vote(from, last)))
     }
 
     async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingReply>, Status> {
@@ -322,5 +319,14 @@ impl Peer for Service {
         let (replica, _) = self.check_envelope(envelope.as_ref())?;
         auth::append_denial(&replica, who, what, reason).await?;
         Ok(Response::new(v1::RefusedReply {}))
+    }
+
+    async fn get_endpoints(
+        &self,
+        request: Request<v1::GetEndpointsRequest>,
+    ) -> Result<Response<v1::GetEndpointsReply>, Status> {
+        let request = request.into_inner();
+        self.check_envelope(request.envelope.as_ref())?;
+        self.shared.endpoints.handle_query(request).map(Response::new)
     }
 }
