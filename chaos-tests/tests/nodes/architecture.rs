@@ -216,7 +216,7 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     (
         "a thread of their own",
         "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/stdout proxy/src/access_log/writer
-         proxy/src/event_loop proxy/src/filesystem/disk proxy/src/filesystem/watch proxy/src/proxy src/node/upgrade",
+         proxy/src/event_loop proxy/src/config_files/disk proxy/src/config_files/watch proxy/src/proxy src/node/upgrade",
     ),
     (
         "`spawn_blocking`",
@@ -236,7 +236,7 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "`Disk::run`, unless the kernel has the data cached",
-        "proxy/src/net/raw_io proxy/src/static_files/root proxy/src/static_files/sys proxy/src/static_files/tree",
+        "proxy/src/net/raw_io proxy/src/file_server/root proxy/src/file_server/sys proxy/src/file_server/tree",
     ),
     (
         "they read only /proc",

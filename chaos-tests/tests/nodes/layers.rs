@@ -27,9 +27,9 @@ fn the_node_is_layered() {
 
 #[test]
 fn the_proxy_is_layered() {
-    let layers = "concern secret filesystem certificate domains model query runtime net limit app_group metrics bans cache suspension \
-        worker_services tls quic acme_challenge access_log upstream static_files auth rules generation port worker tcp udp http \
-        accept event_loop control proxy hot_restart traffic_shift explain files";
+    let layers = "concern secret config_files certificate domains model query runtime net limit app_group metrics bans cache suspension \
+        worker_services tls quic acme_challenge access_log upstream file_server auth rules generation port worker tcp udp http \
+        accept event_loop control proxy hot_restart traffic_shift explain file_validation";
     check("node/proxy/src", &layers.split_whitespace().collect::<Vec<_>>());
 }
 

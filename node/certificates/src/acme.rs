@@ -114,7 +114,7 @@ impl AcmeClient {
             true => PathBuf::from(name),
             false => self.config.certificates.join(format!("{name}.pem")),
         };
-        flotilla_proxy::files::read(&path, FILE_BYTES_MAX)
+        flotilla_proxy::config_files::disk::read(&path, FILE_BYTES_MAX)
             .map_err(|error| Failure::temporary(format!("failed to read {}: {error}", path.display())))
     }
 

@@ -13,7 +13,7 @@ use x509_parser::{
     prelude::{FromDer as _, X509Certificate},
 };
 
-use crate::{certificate::pem::Pem, filesystem::watch::strip_bom, secret::Secret};
+use crate::{certificate::pem::Pem, config_files::watch::strip_bom, secret::Secret};
 
 pub(crate) mod chain;
 pub(crate) mod pem;

@@ -19,6 +19,7 @@ use http::Uri;
 
 use crate::{
     auth::PathPrefixes,
+    file_server::FilePath,
     metrics::LocalCounter,
     model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
     net::ip_rules::Networks,
@@ -38,7 +39,6 @@ use crate::{
         route::{DEFAULT_POOL, PathForm, RouteRequest, Router, Split},
         virtual_hosts::{HostClaim, HostClaims, PathError},
     },
-    static_files::FilePath,
 };
 
 mod session;

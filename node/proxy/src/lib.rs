@@ -16,7 +16,7 @@ extern crate flotilla_panics as tokio;
 
 // The layers, from the bottom up. `docs/architecture.md` describes them.
 pub mod certificate;
-mod filesystem;
+pub mod config_files;
 mod secret;
 
 pub mod domains;
@@ -40,7 +40,7 @@ mod quic;
 mod tls;
 pub mod upstream;
 
-mod static_files;
+mod file_server;
 
 mod auth;
 mod rules;
@@ -62,7 +62,7 @@ mod event_loop;
 
 mod control;
 pub mod explain;
-pub mod files;
+pub mod file_validation;
 mod hot_restart;
 mod proxy;
 

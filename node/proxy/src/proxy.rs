@@ -344,7 +344,7 @@ impl Proxy {
     ) -> Result<Box<dyn Fn() -> String + Send + Sync>, String> {
         let auth = Arc::clone(&self.state().auth);
         let file = auth.watch_own(what, path, move |path| {
-            let content = crate::filesystem::watch::read_raw(path);
+            let content = crate::config_files::watch::read_raw(path);
             parse(&content.map_err(|error| format!("failed to read its file: {error}"))?)
         })?;
         Ok(Box::new(move || String::clone(&file.value.load())))
@@ -1116,7 +1116,7 @@ async fn reload_files(inner: Arc<Inner>) {
     let _turn = reloading.lock().await;
     // Disks can be slow, and health checks run on this thread.
     if !with_files.is_empty()
-        && let Err(error) = crate::filesystem::disk::batch(move || with_files.refresh()).await
+        && let Err(error) = crate::config_files::disk::batch(move || with_files.refresh()).await
     {
         tracing::warn!(%error, "failed to check files for changes");
     }

@@ -24,7 +24,7 @@ use crate::{
         select::{HandshakeRank, Request, Strictness},
         store::{Entry, Store},
     },
-    filesystem::{
+    config_files::{
         trust,
         watch::{ChangeDetector, FileStamp},
     },

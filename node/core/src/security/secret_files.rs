@@ -9,10 +9,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use flotilla_proxy::{Concern, model::StickyKey};
 use flotilla_proxy::{
+    Concern,
     certificate::store::{Entry, Store},
-    files::{self, MemoryDirectory},
+    config_files::MemoryDirectory,
+    file_validation,
+    model::StickyKey,
 };
 use flotilla_raft_store::{Blob, Certificate, Fleet, Teams, Trust};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -196,7 +198,7 @@ fn update_store(
 pub fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
     let staging = StagingDir::create();
     let file = staging.write("certificate", [chain.as_bytes(), key].concat());
-    files::validate_certificate(&file)
+    file_validation::validate_certificate(&file)
         .map_err(|reason| reason.replace(&*file.to_string_lossy(), "the certificate"))
 }
 

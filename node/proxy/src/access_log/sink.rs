@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::{Record, format};
 use crate::{
-    filesystem::disk,
+    config_files::disk,
     limit::lock,
     metrics,
     model::{LogSettings, LogTo},

@@ -6,7 +6,7 @@ use flotilla_spec::ApiKey;
 use sha2::{Digest as _, Sha256};
 
 use super::state::{AuthState, Watched};
-use crate::filesystem::{
+use crate::config_files::{
     trust::Entries,
     watch::{self, DisplayPath},
 };

@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 use super::state::{AuthState, Key, Retained, Watched};
 use crate::{
     app_group::Membership,
-    filesystem::{
+    config_files::{
         trust::Entries,
         watch::{self, DisplayPath},
     },

@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 use super::state::{AuthState, Watched};
 use crate::{
     app_group::Membership,
-    filesystem::trust::Entries,
+    config_files::trust::Entries,
     tls::upstream::{client_config_for, server_cas, watched_ca_path},
     upstream::{connect_within, one_shot},
 };

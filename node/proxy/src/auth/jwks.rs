@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     app_group::Membership,
-    filesystem::{
+    config_files::{
         self,
         trust::Entries,
         watch::{DisplayPath, strip_bom},
@@ -224,7 +224,7 @@ pub(crate) fn validate_key_set(path: &Path) -> Result<Vec<String>, String> {
 
 fn read_key_set(path: &Path) -> Result<Entries<KeySet>, String> {
     let in_file = |reason: &String| format!("{}: {reason}", DisplayPath(path));
-    let keys = KeySet::parse(filesystem::watch::read(path)?.reveal()).map_err(|error| in_file(&error))?;
+    let keys = KeySet::parse(config_files::watch::read(path)?.reveal()).map_err(|error| in_file(&error))?;
     match keys.skipped.first() {
         Some(first) if keys.is_empty() => Err(in_file(first)),
         Some(_) | None => Ok(Entries { unusable: keys.faults().map(in_file).collect(), usable: keys }),

@@ -18,7 +18,7 @@ use super::{
     state::{Key, Retained},
 };
 use crate::{
-    filesystem::{
+    config_files::{
         SecretValue,
         watch::{self, DisplayPath},
     },

@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    filesystem::{
+    config_files::{
         self,
         trust::{self, Entries},
         watch::{ChangeDetector, DisplayPath, FileStamp},
@@ -191,7 +191,7 @@ impl Key {
     pub(super) fn fetched(kind: &str, url: &str, ca: Option<&Path>, settings: String) -> Key {
         let ca = ca.unwrap_or(Path::new(""));
         // The directory of secrets differs between processes.
-        let ca = filesystem::entry(ca).and(ca.file_name()).unwrap_or(ca.as_os_str());
+        let ca = config_files::entry(ca).and(ca.file_name()).unwrap_or(ca.as_os_str());
         Key { source: format!("{kind} {url} {}", ca.display()), settings }
     }
 }

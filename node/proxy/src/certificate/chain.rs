@@ -15,7 +15,7 @@ use x509_parser::{
 };
 
 use super::pem::Pem;
-use crate::{filesystem::trust::Entries, secret::Secret};
+use crate::{config_files::trust::Entries, secret::Secret};
 
 /// Parses a certificate chain and its private key from a single PEM text. `name` is used in error messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {

@@ -15,7 +15,7 @@ use memchr::memmem::{find, find_iter};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{
-    filesystem::watch::{self, DisplayPath},
+    config_files::watch::{self, DisplayPath},
     secret::Secret,
 };
 

@@ -18,7 +18,7 @@ use super::{
     CertificateInfo,
     select::{Candidate, Fit, Kind, Rank, Request, Validity, rank},
 };
-use crate::{certificate::chain, filesystem::next_version, secret::Secret};
+use crate::{certificate::chain, config_files::next_version, secret::Secret};
 
 /// An entry of the in-memory certificate store: a TLS certificate with its name and private key.
 pub struct Entry {

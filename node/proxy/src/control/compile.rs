@@ -13,6 +13,7 @@ use super::{PrepareError, preflight::preflight};
 use crate::{
     app_group::Membership,
     auth::{OnChange, Signers},
+    file_server::RootWatch,
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -29,7 +30,6 @@ use crate::{
         validate,
         virtual_hosts::HostClaims,
     },
-    static_files::RootWatch,
     tls::{
         tickets::{TicketKeyStore, TicketScope},
         upstream::UpstreamTransport,

@@ -5,7 +5,7 @@
 use std::{io, path::Path};
 
 use crate::{
-    filesystem::watch::{self, DisplayPath},
+    config_files::watch::{self, DisplayPath},
     model::{AccessFiles, AppSettings, CertificateSource},
 };
 

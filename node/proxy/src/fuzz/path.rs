@@ -6,13 +6,13 @@ use flotilla_http::head::Head;
 use http::Method;
 
 use crate::{
+    file_server::FilePath,
     model::{PathMatch, RouteSettings},
     rules::{
         path::{self, OriginalPath},
         rewrite::Rewrite,
         route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},
     },
-    static_files::FilePath,
 };
 
 /// The router for request path fuzzing. Its only route sends `/admin` to a separate pool.

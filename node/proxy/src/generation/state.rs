@@ -15,6 +15,7 @@ use flotilla_spec::ProxyMode;
 use super::listener_filters::ListenerFilters;
 use crate::{
     app_group::Membership,
+    file_server::RootWatch,
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
     model::{AppSettings, PortSettings, Protocol},
@@ -28,7 +29,6 @@ use crate::{
         route::{DEFAULT_POOL, Router},
         virtual_hosts::HostClaims,
     },
-    static_files::RootWatch,
     tls::Tls,
     upstream::{concurrency_limit::ConcurrencyLimits, pool::Pool},
 };

@@ -26,7 +26,7 @@ pub struct NodeSettings {
     /// Encrypts the cookies of OpenID Connect sessions.
     pub login_key: StickyKey,
     /// Directory with a file for each `secret:NAME`. Secrets in headers and checks need a
-    /// [`MemoryDirectory`](crate::files::MemoryDirectory) whose name begins with `secret:`.
+    /// [`MemoryDirectory`](crate::config_files::MemoryDirectory) whose name begins with `secret:`.
     pub secrets: PathBuf,
     /// Directory for the access log files that specs name.
     pub logs: PathBuf,

@@ -14,7 +14,7 @@ use super::{
     sources::mark_local_response,
 };
 use crate::{
-    filesystem::SecretValue,
+    config_files::SecretValue,
     model::{AppSettings, PortSettings, RedirectConfig, RespondConfig},
 };
 

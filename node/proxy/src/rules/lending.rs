@@ -14,9 +14,9 @@ use super::{
     route::{PathConsumers, RouteRequest, Router},
 };
 use crate::{
+    file_server::Site,
     model::{App, NodeSettings},
     net::ip_rules::IpAccessList,
-    static_files::Site,
 };
 
 /// The versions of each app that serve or have ended recently, the newest first.

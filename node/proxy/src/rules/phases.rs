@@ -29,9 +29,9 @@ use super::{
     virtual_hosts::HostClaims,
 };
 use crate::{
+    file_server::Site,
     metrics::LocalCounter,
     model::{AppSettings, PoolSettings},
-    static_files::Site,
     tls::identity::Identity,
     upstream::hash_key,
 };

@@ -15,7 +15,7 @@ use super::{
     path::{self, OriginalPath},
     route::compile_pattern,
 };
-use crate::{filesystem::SecretValue, model::EditConfig};
+use crate::{config_files::SecretValue, model::EditConfig};
 
 mod query_edits;
 mod reverse;

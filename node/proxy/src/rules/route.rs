@@ -26,12 +26,13 @@ use super::{
 };
 pub(crate) use crate::model::DEFAULT_POOL;
 use crate::{
+    file_server::Site,
     model::{Action, App, PathMatch, RouteSettings},
-    static_files::Site,
 };
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
 use flotilla_spec::RateKey;
+
 use index_files::Protection;
 pub(crate) use index_files::Substitution;
 use matcher::{Matchers, Role, compile_route_pattern};

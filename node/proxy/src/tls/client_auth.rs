@@ -20,7 +20,7 @@ use x509_parser::{
 use super::{client_verifier, files};
 use crate::{
     certificate::{chain::CaBundle, pem},
-    filesystem::{
+    config_files::{
         trust::Entries,
         watch::{self, DisplayPath},
     },

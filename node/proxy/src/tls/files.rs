@@ -9,7 +9,7 @@ use flotilla_spec::certificate_names;
 
 use crate::{
     certificate::{pem::Pem, store::Entry},
-    filesystem::watch::{self, FileStamp},
+    config_files::watch::{self, FileStamp},
     model::{CertificateSource, TlsSettings},
 };
 

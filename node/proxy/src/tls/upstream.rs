@@ -20,7 +20,7 @@ use crate::{
         chain::{self, CaBundle},
         provider,
     },
-    filesystem::{
+    config_files::{
         trust::{self, Entries},
         watch::{self, ChangeDetector, FileStamp},
     },

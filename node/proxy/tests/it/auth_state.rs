@@ -319,7 +319,7 @@ async fn a_replaced_key_is_noticed_whatever_its_id_and_its_cache_headers() {
 
 #[tokio::test]
 async fn a_secret_is_in_use_once_a_reload_has_returned() {
-    let secrets = flotilla_proxy::files::MemoryDirectory::create("secret:reloaded").unwrap();
+    let secrets = flotilla_proxy::config_files::MemoryDirectory::create("secret:reloaded").unwrap();
     let (proxy, origin) = (proxy(), Origin::http("ok").await);
     let ((mut config, listen), file) = (app(Http, &[origin.address]), secrets.write("keys", "old".into()));
     config.access.files.api_keys = Some(file);

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{NodeSettings, Proxy, files::MemoryDirectory};
+use flotilla_proxy::{NodeSettings, Proxy, config_files::MemoryDirectory};
 use flotilla_test_tls::Cert;
 use tempfile::TempDir;
 use tokio::{

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, process::Command};
 
 use flotilla_proxy::{
     App,
-    files::MemoryDirectory,
+    config_files::MemoryDirectory,
     model::{Action, FieldMatch, Protocol::Http, RespondConfig, RouteSettings},
 };
 use flotilla_spec::{Basic, Jwt, ValueMatch};

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     access_log,
     cache::vary::add_vary,
+    file_server::{FileBody, FilePath, Found, Lookup, Site, response},
     http::{
         compress,
         connection::{Connection, Downstream},
@@ -38,7 +39,6 @@ use crate::{
         route::RouteRequest,
     },
     runtime::clock::Expiry,
-    static_files::{FileBody, FilePath, Found, Lookup, Site, response},
 };
 
 mod routing;

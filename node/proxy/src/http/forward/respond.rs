@@ -19,6 +19,7 @@ use super::{
 use crate::{
     access_log::Reason,
     cache::{conditional::Conditions, directives::Directives, vary::add_vary},
+    file_server::FileBody,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
         body_copy::{self, BodyCopy},
@@ -41,7 +42,6 @@ use crate::{
         sources,
     },
     runtime::clock::stop_sharing_readings,
-    static_files::FileBody,
     worker::{Worker, generation::WorkerConfig},
 };
 

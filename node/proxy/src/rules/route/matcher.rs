@@ -12,7 +12,7 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use super::{CompileError, PathForm, expression::Expression};
 use crate::{
-    filesystem::SecretValue,
+    config_files::SecretValue,
     metrics::LocalCounter,
     model::{Action, FieldMatch, RespondConfig, RouteSettings},
     rules::{

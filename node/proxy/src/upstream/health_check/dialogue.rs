@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{CheckError, Probe, Stage, TlsParams, io_error, protocols, tls_handshake, tls_params};
-use crate::{filesystem::SecretValue, upstream::lineage::Lineage};
+use crate::{config_files::SecretValue, upstream::lineage::Lineage};
 
 /// A check fails when the server has sent more.
 const RECEIVED_BYTES_MAX: usize = 64 * 1024;

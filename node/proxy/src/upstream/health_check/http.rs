@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{CheckError, io_error};
-use crate::filesystem::SecretValue;
+use crate::config_files::SecretValue;
 
 const USER_AGENT: &str = "flotilla-check";
 /// Maximum number of bytes of an HTTP health check's response body that are searched for the expected text.

@@ -7,7 +7,7 @@ use tokio::{sync::watch, task::spawn_blocking};
 use tracing::info;
 
 use super::resolv_conf::{Hosts, ResolvConf, ResolverEnv, SystemConfig};
-use crate::filesystem::{disk, watch::FileStamp};
+use crate::config_files::{disk, watch::FileStamp};
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -156,7 +156,7 @@ async fn requests_that_cannot_share_a_response_wait_for_each_other_at_most_once(
 
 #[tokio::test]
 async fn a_response_is_not_served_after_the_secret_of_its_request_has_changed() {
-    let secrets = flotilla_proxy::files::MemoryDirectory::create("secret:cache").unwrap();
+    let secrets = flotilla_proxy::config_files::MemoryDirectory::create("secret:cache").unwrap();
     let reference = secrets.write("key", b"first".into()).display().to_string();
     let site = Cached::new(|app| {
         app.routes = vec![route("all", "/")];

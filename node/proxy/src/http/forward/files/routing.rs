@@ -10,6 +10,7 @@ use http::Method;
 
 use super::{NOT_FOUND, in_time, lookup};
 use crate::{
+    file_server::{FilePath, Found},
     http::{
         connection::{Connection, Downstream},
         forward::{
@@ -26,7 +27,6 @@ use crate::{
         rewrite::TemplateInput,
         route::Substitution,
     },
-    static_files::{FilePath, Found},
 };
 
 /// A request as the routes see it, before guards and filters change its headers.

@@ -8,6 +8,7 @@ use std::{
 use flotilla_http::h1::BodyError;
 
 use crate::{
+    file_server::FileBody,
     http::{
         body::{BodySource, MessageWriter},
         forward::local_body::{LocalBody, poll_head, poll_some},
@@ -15,7 +16,6 @@ use crate::{
     metrics::LocalCounter,
     net::{body_io::BodyIo, raw_io},
     runtime::pipe::PipePool,
-    static_files::FileBody,
 };
 
 /// Below this, a copy costs less than the two further system calls.

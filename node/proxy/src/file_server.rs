@@ -19,7 +19,7 @@ mod media_type;
 mod path;
 pub(crate) mod response;
 mod root;
-#[cfg_attr(not(target_os = "linux"), path = "static_files/sys_unsupported.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "file_server/sys_unsupported.rs")]
 mod sys;
 mod tree;
 mod watch;

@@ -1,4 +1,4 @@
-//! Reads the files that a configuration refers to, from disk or from a [`filesystem::MemoryDirectory`], and detects when
+//! Reads the files that a configuration refers to, from disk or from a [`config_files::MemoryDirectory`], and detects when
 //! they change.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{Entry, disk};
-use crate::{filesystem, secret::Secret};
+use crate::{config_files, secret::Secret};
 
 /// Maximum size of a file that a configuration refers to, in bytes. A certificate chain has a few kilobytes; a CA
 /// bundle or ten thousand passwords take less than a megabyte.
@@ -45,7 +45,7 @@ impl FileStamp {
     }
 
     pub(crate) fn from_path(path: PathBuf) -> FileStamp {
-        if let Some(entry) = filesystem::entry(&path) {
+        if let Some(entry) = config_files::entry(&path) {
             return FileStamp { path, state: StampKind::Memory(entry) };
         }
         let state = match disk::metadata(&path) {
@@ -138,18 +138,18 @@ pub(crate) fn read(path: &Path) -> Result<Secret<Vec<u8>>, String> {
 
 /// Reads a file's raw bytes, without any text conversion.
 pub(crate) fn read_raw(path: &Path) -> io::Result<Vec<u8>> {
-    if filesystem::entry(path).is_some() {
-        return filesystem::content(path).ok_or_else(|| io::ErrorKind::NotFound.into());
+    if config_files::entry(path).is_some() {
+        return config_files::content(path).ok_or_else(|| io::ErrorKind::NotFound.into());
     }
     disk::read(path, BYTES_MAX)
 }
 
 pub(crate) fn exists(path: &Path) -> bool {
-    filesystem::entry(path).map_or_else(|| exists_on_disk(path, |_| true), |entry| entry != Entry::Missing)
+    config_files::entry(path).map_or_else(|| exists_on_disk(path, |_| true), |entry| entry != Entry::Missing)
 }
 
 pub(crate) fn is_file(path: &Path) -> bool {
-    filesystem::entry(path).map_or_else(
+    config_files::entry(path).map_or_else(
         || exists_on_disk(path, std::fs::Metadata::is_file),
         |entry| matches!(entry, Entry::File { .. }),
     )
@@ -164,7 +164,7 @@ fn exists_on_disk(path: &Path, predicate: fn(&std::fs::Metadata) -> bool) -> boo
 
 /// The paths of the entries of a directory, in no particular order.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match filesystem::list(directory) {
+    match config_files::list(directory) {
         Some(paths) => Ok(paths),
         None => disk::list(directory),
     }

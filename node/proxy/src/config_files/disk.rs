@@ -56,8 +56,12 @@ impl Drop for PendingGuard {
     }
 }
 
-/// Reads a regular file of at most `bytes_max` bytes.
-pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+/// Reads a file from disk.
+///
+/// # Errors
+///
+/// Fails if it is not a regular file, has more than `bytes_max` bytes, or cannot be read within a few seconds.
+pub fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     with_timeout(path, move |path| {
         let mut bytes = Vec::new();
         // The length in the metadata is no bound: a file may grow, and those in /proc report 0.

@@ -12,7 +12,7 @@ use std::{
 
 use crate::secret::Secret;
 
-pub(crate) mod disk;
+pub mod disk;
 pub(crate) mod secret_value;
 pub(crate) mod trust;
 pub(crate) mod watch;

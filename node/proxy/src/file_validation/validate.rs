@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{
     auth,
     certificate::{chain, pem::Pem},
-    filesystem::SecretValue,
+    config_files::SecretValue,
     model::{AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings},
     tls::{client_auth, upstream::server_cas},
 };
