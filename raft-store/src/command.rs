@@ -194,6 +194,8 @@ pub enum Change {
     /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
     /// Changes no other state.
     RecordSyncEvent {
+        /// The team of the caller, whose members see the event.
+        team: Option<String>,
         /// Human-readable name of the location from which the external sync program reads app specs.
         source: String,
         message: String,

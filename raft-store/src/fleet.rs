@@ -197,6 +197,8 @@ pub struct Event {
     pub time: Timestamp,
     pub app: Option<AppName>,
     pub node: Option<NodeId>,
+    /// The team whose sync has reported this event, which names no app.
+    pub team: Option<String>,
     pub message: String,
 }
 
@@ -336,8 +338,11 @@ impl Fleet {
                 self.put_balancer(at, name, balancer, *replace)
             }
             Change::RemoveBalancer { name } => self.remove_balancer(at, name),
-            Change::RecordSyncEvent { source, message } => {
+            Change::RecordSyncEvent { team, source, message } => {
                 self.record_event(at, None, None, format!("sync from {source}: {message}"));
+                if let Some(event) = self.events.back_mut() {
+                    Arc::make_mut(event).team.clone_from(team);
+                }
                 Ok(Reply::Done)
             }
             Change::TakeControl { term, node, day_offset } => {
@@ -444,7 +449,8 @@ impl Fleet {
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
         }
-        let event = Event { index: at.index, time: at.wall_time, app: app.cloned(), node, message };
+        let event =
+            Event { index: at.index, time: at.wall_time, app: app.cloned(), node, team: None, message };
         self.events.push_back(Arc::new(event));
     }
 }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     ApplyApp, Batch, Change, ClusterId, Command, IssuanceChange, NodeId, RequestId, RestoreApp,
-    TargetOverride, Timestamp, WallClockOffset,
+    TargetOverride, Timestamp, WallClockOffset, fleet::migration,
 };
 
 mod balancer;
@@ -161,8 +161,13 @@ impl From<&Change> for wire::Change {
                 IssuanceChange::Budgets(budgets) => wire::Acme::Budgets(budgets),
                 IssuanceChange::FallbackAccount(account) => wire::Acme::FallbackAccount(account),
             })),
-            Change::RecordSyncEvent { source, message } => {
-                Self::RecordSyncEvent(wire::SyncEvent { source: source.clone(), message: message.clone() })
+            Change::RecordSyncEvent { team, source, message } => {
+                let team = Some(team.clone().unwrap_or_default());
+                Self::RecordSyncEvent(wire::SyncEvent {
+                    team,
+                    source: source.clone(),
+                    message: message.clone(),
+                })
             }
             Change::Finalize => Self::Finalize(wire::Empty {}),
             Change::TakeControl { term, node, day_offset } => Self::TakeControl(wire::TakeControl {
@@ -282,8 +287,8 @@ impl TryFrom<wire::Change> for Change {
                     Self::Issuance(IssuanceChange::FallbackAccount(account))
                 }
             },
-            wire::Change::RecordSyncEvent(wire::SyncEvent { source, message }) => {
-                Self::RecordSyncEvent { source, message }
+            wire::Change::RecordSyncEvent(wire::SyncEvent { team, source, message }) => {
+                Self::RecordSyncEvent { team: migration::wire::read_team(team, &source), source, message }
             }
             wire::Change::Finalize(wire::Empty {}) => Self::Finalize,
             wire::Change::TakeControl(take) => Self::TakeControl {

@@ -333,6 +333,9 @@ pub(crate) mod wire {
         pub(crate) node: Option<u64>,
         #[prost(string, tag = "5")]
         pub(crate) message: String,
+        /// Empty if there is none.
+        #[prost(string, optional, tag = "6")]
+        pub(crate) team: Option<String>,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -387,6 +390,7 @@ impl From<&Fleet> for wire::Fleet {
             app: event.app.as_ref().map(ToString::to_string),
             node: event.node.map(|node| node.0),
             message: event.message.clone(),
+            team: Some(event.team.clone().unwrap_or_default()),
         });
         let audit = fleet.audit.iter().map(|entry| wire::Audit {
             index: entry.index,
@@ -479,9 +483,17 @@ impl TryFrom<wire::Fleet> for Fleet {
                 command::read_balancer(balancer).map(|(name, balancer)| (name, Arc::new(balancer)))
             })?,
             modules: read_all(wire.modules, read_module)?,
-            events: read_all(wire.events, |wire::Event { index, time, app, node, message }| {
+            events: read_all(wire.events, |wire::Event { index, time, app, node, message, team }| {
+                let team = migration::wire::read_event_team(team, &message);
                 let app = app.as_deref().map(read_app_name).transpose()?;
-                Ok(Arc::new(Event { index, time: Timestamp(time), app, node: node.map(NodeId), message }))
+                Ok(Arc::new(Event {
+                    index,
+                    time: Timestamp(time),
+                    app,
+                    node: node.map(NodeId),
+                    team,
+                    message,
+                }))
             })?,
             audit: read_all(wire.audit, |wire::Audit { index, time, who, what, refusal }| {
                 Ok(Arc::new(Audit { index, time: Timestamp(time), who, what, refusal }))

@@ -160,7 +160,7 @@ mod tests {
         write(
             fleet,
             time,
-            Change::RecordSyncEvent { source: "ci".to_owned(), message: "checked".to_owned() },
+            Change::RecordSyncEvent { team: None, source: "ci".to_owned(), message: "checked".to_owned() },
         );
     }
 

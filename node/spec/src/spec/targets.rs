@@ -231,9 +231,6 @@ pub enum HashOn {
 }
 
 impl Target {
-    /// The [source](Self::source) of targets that are containers.
-    pub const DOCKER_SOURCE: &str = "docker";
-
     /// Makes a target with this address and weight, and defaults for everything else.
     pub fn new(address: impl Into<String>, weight: u32) -> Self {
         Self { weight, ..Self::with_defaults(address.into()) }

@@ -6,7 +6,7 @@ use flotilla_api::v1;
 use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};
 use flotilla_spec::AppName;
 
-use crate::api::migration;
+use crate::{api::migration, security::teams::Visibility};
 
 /// A filter that selects entries of the cluster's event log.
 pub(crate) struct EventQuery {
@@ -16,11 +16,12 @@ pub(crate) struct EventQuery {
     pub(crate) after: u64,
     /// Selects only events at or after this wall-clock time.
     pub(crate) since: Timestamp,
+    pub(crate) visibility: Visibility,
 }
 
 /// Converts the cluster events that match a query to protobuf, oldest first.
 pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply {
-    let EventQuery { app, after, since } = query;
+    let EventQuery { app, after, since, visibility } = query;
     let is_selected = |event: &&Event| event.time >= *since && (app.is_none() || event.app == *app);
     let oldest = fleet.events.front().filter(|_| fleet.events.len() >= EVENTS_MAX);
     v1::EventsReply {
@@ -31,6 +32,7 @@ pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply
             .skip_while(|event| event.index <= *after)
             .map(AsRef::as_ref)
             .filter(is_selected)
+            .filter(|event| visibility.shows_event(fleet, event))
             .map(|event| event_to_pb(fleet, event))
             .collect(),
         index: fleet.index,
@@ -69,6 +71,7 @@ mod tests {
             time: Timestamp(index),
             app: index.is_multiple_of(2).then(|| app.clone()),
             node: (index == 3).then_some(NodeId(9)),
+            team: None,
             message: format!("event {index}"),
         };
         let events: imbl::Vector<_> = indexes.map(|index| Arc::new(event(index))).collect();
@@ -77,7 +80,7 @@ mod tests {
 
     fn check(fleet: &Fleet, app: Option<&str>, after: u64, since: u64, expected: &[u64], forgotten: bool) {
         let app = app.map(|app| AppName::parse(app).unwrap());
-        let query = EventQuery { app, after, since: Timestamp(since) };
+        let query = EventQuery { visibility: Visibility::of(None), app, after, since: Timestamp(since) };
         let reply = events_to_pb(fleet, &query);
         let returned: Vec<u64> = reply.events.iter().map(|event| event.index).collect();
         assert_eq!(
@@ -98,7 +101,7 @@ mod tests {
         check(&few, None, 0, 3, &[3, 4], false);
         check(&few, Some("web"), 2, 3, &[4], false);
         check(&few, None, 99, 0, &[], false);
-        let query = EventQuery { app: None, after: 2, since: Timestamp(0) };
+        let query = EventQuery { visibility: Visibility::of(None), app: None, after: 2, since: Timestamp(0) };
         let third = events_to_pb(&few, &query).events.swap_remove(0);
         assert_eq!((third.node.as_str(), third.time_ms, third.message.as_str()), ("9", 3, "event 3"));
     }
@@ -111,7 +114,8 @@ mod tests {
         check(&full, None, last - 1, 0, &[last], false);
         check(&full, None, last - 1, last, &[last], false);
         for (after, since, forgotten) in [(0, 0, true), (99, 0, true), (100, 0, false), (0, 101, false)] {
-            let query = EventQuery { app: None, after, since: Timestamp(since) };
+            let query =
+                EventQuery { visibility: Visibility::of(None), app: None, after, since: Timestamp(since) };
             assert_eq!(events_to_pb(&full, &query).forgotten, forgotten, "after {after}, since {since}");
         }
     }

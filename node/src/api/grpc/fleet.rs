@@ -436,8 +436,9 @@ impl fleet_server::Fleet for Service {
         // An event is one line.
         let message =
             message.split(char::is_control).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
-        let source = caller.visibility().event_source(source);
-        match caller.propose(request_id(request), Change::RecordSyncEvent { source, message }).await? {
+        let team = caller.visibility().team().map(str::to_owned);
+        let source = team.as_ref().map(|team| format!("team {team}/{source}")).unwrap_or(source);
+        match caller.propose(request_id(request), Change::RecordSyncEvent { team, source, message }).await? {
             Ok(_) => Ok(Response::new(v1::TellEventReply {})),
             Err(rejection) => Err(rejected(&rejection)),
         }

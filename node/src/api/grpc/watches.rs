@@ -120,7 +120,6 @@ impl ExportWatch {
 /// Streams past cluster events and, if the request sets `follow`, new ones as they occur.
 pub(super) struct EventWatch {
     fleet: watch::Receiver<Arc<Fleet>>,
-    visibility: Visibility,
     query: convert::EventQuery,
     follow: bool,
     is_first: bool,
@@ -143,16 +142,15 @@ impl EventWatch {
         // Use the clock that timestamps the events, not this machine's clock.
         let now = fleet.wall_time(replica.now());
         let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
-        let query = convert::EventQuery { app, after: request.after, since };
-        Ok(Self { fleet: replica.fleet.clone(), visibility, query, follow: request.follow, is_first: true })
+        let query = convert::EventQuery { app, after: request.after, since, visibility };
+        Ok(Self { fleet: replica.fleet.clone(), query, follow: request.follow, is_first: true })
     }
 
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::EventsReply, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
             let fleet = this.fleet.borrow_and_update().clone();
-            let mut reply = convert::events_to_pb(&fleet, &this.query);
-            reply.events.retain(|event| this.visibility.shows_event(&fleet, event));
+            let reply = convert::events_to_pb(&fleet, &this.query);
             this.query.after = this.query.after.max(fleet.index);
             if std::mem::take(&mut this.is_first) || !reply.events.is_empty() {
                 let again = this.follow;

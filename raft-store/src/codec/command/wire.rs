@@ -171,6 +171,9 @@ pub(crate) struct ModuleParts {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SyncEvent {
+    /// Empty if there is none.
+    #[prost(string, optional, tag = "3")]
+    pub(crate) team: Option<String>,
     #[prost(string, tag = "1")]
     pub(crate) source: String,
     #[prost(string, tag = "2")]

@@ -215,3 +215,11 @@ fn an_inactive_balancer_and_a_reserved_host_are_stored_in_the_form_of_0_5_until_
         assert!(!has_prefix(&log) && nodes(&log) == 1);
     }
 }
+
+#[test]
+fn only_an_event_of_0_5_takes_its_team_from_its_text() {
+    let team = |stored: Option<&str>, message| wire::read_event_team(stored.map(str::to_owned), message);
+    assert_eq!(team(None, "sync from team shop/ci: failed").as_deref(), Some("shop"));
+    assert_eq!(team(Some("bank"), "sync from team shop/ci: failed").as_deref(), Some("bank"));
+    assert_eq!([team(Some(""), "sync from team shop/ci: failed"), team(None, "team shop/ci")], [None, None]);
+}

@@ -44,6 +44,16 @@ pub(crate) fn read_deferred(deferred: &mut DeferredBalancer) {
     }
 }
 
+/// Version 0.5 omits the team of a sync's event, and has it only at the start of the source.
+pub(crate) fn read_team(team: Option<String>, source: &str) -> Option<String> {
+    let of_source = || Some(source.strip_prefix("team ")?.split_once('/')?.0.to_owned());
+    team.or_else(of_source).filter(|team| !team.is_empty())
+}
+
+pub(crate) fn read_event_team(team: Option<String>, message: &str) -> Option<String> {
+    read_team(team, message.strip_prefix("sync from ").unwrap_or_default())
+}
+
 pub(crate) fn check_level(level: u32) -> Result<(), DecodeError> {
     match level > FormatLevel::NEWEST as u32 {
         true => Err(DecodeError::Newer { what: format!("format level {level}") }),

@@ -401,6 +401,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         1 => (0..4_u8).prop_map(|number| Change::RemoveBalancer { name: format!("lb-{number}") }),
         1 => (0..4_u8).prop_map(|number| Change::RecordSyncEvent {
+            team: (number == 0).then(|| "shop".to_owned()),
             source: "shop".to_owned(),
             message: format!("{number} mistakes"),
         }),

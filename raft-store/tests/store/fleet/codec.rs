@@ -268,7 +268,8 @@ fn the_encoding_of_joins_during_a_rollout_is_stable() {
 
 #[test]
 fn the_encoding_of_sync_events_is_stable() {
-    let change = Change::RecordSyncEvent { source: "shop".to_owned(), message: "two mistakes".to_owned() };
+    let change =
+        Change::RecordSyncEvent { team: None, source: "shop".to_owned(), message: "two mistakes".to_owned() };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
     assert_eq!(decode_batch(&check_golden("tell.hex", &encode_batch(&batch))), Ok(batch));
 }

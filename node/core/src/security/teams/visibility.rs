@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_raft_store::{Fleet, Grant, GrantKind, NodeId, Object, Owner};
+use flotilla_raft_store::{Event, Fleet, Grant, GrantKind, NodeId, Object, Owner};
 use flotilla_spec::AppName;
 
 use crate::security::{Caller, Principal};
@@ -45,16 +45,11 @@ impl Visibility {
         owner.is_some_and(|Owner { team: owner, since, .. }| owner == team && *since <= index)
     }
 
-    /// Prefixes the source name of a cluster event with the caller's team. Such events come from `flotilla sync`, which
-    /// applies app specs from a directory. They name no app, so only this prefix shows which team they belong to.
-    pub fn event_source(&self, source: String) -> String {
-        self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
-    }
-
-    pub fn shows_event(&self, fleet: &Fleet, event: &v1::Event) -> bool {
-        let is_own_sync =
-            || event.message.starts_with(&format!("sync from {}", self.event_source(String::new())));
-        self.shows_entry(fleet, &event.app, event.index) || event.app.is_empty() && is_own_sync()
+    pub fn shows_event(&self, fleet: &Fleet, event: &Event) -> bool {
+        match &event.app {
+            Some(app) => self.shows_entry(fleet, app.as_str(), event.index),
+            None => self.team().is_none_or(|team| event.team.as_deref() == Some(team)),
+        }
     }
 
     pub fn shows_object(&self, fleet: &Fleet, object: &Object) -> bool {
