@@ -153,7 +153,7 @@ pub(crate) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
 }
 
 /// Returns the team that is still the owner of a certificate which is no import. The state machine cannot drop it when
-/// it replaces the import, because version 0.4 must replay the log to the same state.
+/// it replaces the import, because the effect of a command never changes.
 pub(crate) fn former_owner<'a>(fleet: &'a Fleet, name: &str) -> Option<&'a str> {
     fleet.certificates.get(name).filter(|certificate| certificate.origin != Origin::Imported)?;
     fleet.teams.team_of(&Object::Certificate(name.to_owned()))

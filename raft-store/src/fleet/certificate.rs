@@ -12,7 +12,6 @@ use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestam
 use crate::{Rejection, Reply};
 
 /// Maximum number of certificates in a cluster when they are stored one at a time, with [`CertificateChange::Put`].
-/// Flotilla 0.2 supports no more than this.
 pub const CERTIFICATES_MAX: usize = 10_000;
 /// Maximum number of certificates in a cluster when they are stored with the bulk change `PutAll`. Every node holds all
 /// of them in memory.

@@ -28,7 +28,6 @@ pub(super) struct AccountSession {
 }
 
 /// The ACME account data that is stored in [`Issuer::account`]: the account's credentials and its contact addresses.
-/// Flotilla 0.2 writes only the credentials, and ignores other fields when it reads them.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredAccount {
     /// The contact URLs of the ACME account as registered with the CA, or `None` if unknown.

@@ -40,7 +40,7 @@ pub struct Query {
     /// Whether the old process of a binary upgrade should abort the app's in-flight requests and sessions before it
     /// reports how many remain.
     pub abort: bool,
-    /// Counts only what is open at these targets; empty = at all. A process of version 0.3 always counts all.
+    /// Counts only what is open at these targets; empty = at all.
     #[serde(default)]
     pub targets: BTreeSet<String>,
     /// Unless 0, the pools of held clients must have passed a check within this many milliseconds.

@@ -4,9 +4,6 @@
 //! [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. An invitation therefore
 //! also needs a wall-clock expiry. It is appended to the issuer's name in [`Invitation::by`]: `ann from 10.0.0.9 (until
 //! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`.
-//!
-//! The existing text field is used for compatibility: nodes of version 0.2 can store and display it, but could not stay
-//! in a cluster that used a new field.
 
 use std::{
     fmt,

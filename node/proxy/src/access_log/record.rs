@@ -249,7 +249,7 @@ impl LogSource {
             _ if log.template.is_some() => self.template.iter().any(has_query),
             LogFormat::Common | LogFormat::Combined => true,
             LogFormat::Json | LogFormat::Logfmt => {
-                log.fields.is_empty() || log.fields.iter().any(|field| *field == LogField::Path)
+                log.fields.is_empty() || log.fields.contains(&LogField::Path)
             }
         }
     }

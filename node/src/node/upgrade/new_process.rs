@@ -139,7 +139,7 @@ impl OldProcess {
         if let Some(fleet) = &self.fleet.take() {
             let fits = |older: &[u32]| proxy.has_room_beside(self.hello.memory_footprint.0, older);
             old_processes::make_room(&config.data_dir, Pid::from_raw(self.hello.keeper), fleet, fits).await;
-            warm_up(&mut self.hello, &mut self.channel, fleet, context).await?;
+            Box::pin(warm_up(&mut self.hello, &mut self.channel, fleet, context)).await?;
             check_budget()?;
             proxy
                 .check_certificate_files(self.hello.certificate_files.as_ref())

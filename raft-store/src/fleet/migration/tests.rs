@@ -204,7 +204,7 @@ fn an_inactive_balancer_and_a_reserved_host_are_stored_in_the_form_of_0_5_until_
             |log: &Log| String::from_utf8_lossy(&codec::encode_fleet(&log.0)).contains("inactive:");
         let (spec, ports) = (web("hosts = ['a.test']"), [("n1".to_owned(), vec![20_000])].into());
         let hosts = ListenerHost::all_of(&spec).collect();
-        log.0.port_reservations.insert(spec.name.clone(), Reservation { ports, hosts });
+        log.0.port_reservations.insert(spec.name, Reservation { ports, hosts });
         let nodes = |log: &Log| {
             let snapshot = codec::fleet::wire::Fleet::decode(&codec::encode_fleet(&log.0)[1..]).unwrap();
             snapshot.port_reservations[0].nodes.len()

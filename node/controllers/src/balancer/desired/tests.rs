@@ -152,18 +152,22 @@ fn balancers_send_proxy_headers_when_all_nodes_accept_them() {
     let modes = |scenario: &Scenario| {
         scenario.services().services.iter().map(|service| service.proxy_protocol).collect::<Vec<_>>()
     };
-    assert_eq!(modes(&scenario), [ProxyMode::Off; 3]);
+    assert_eq!(modes(&scenario), [ProxyMode::Off; WEB.len()]);
     let generation = scenario.apply("web", &listen("accept"), "", &NODES);
     scenario.shift("web", generation, &[N2]);
     scenario.report_assignments();
-    assert_eq!(modes(&scenario), [ProxyMode::Off; 3], "two nodes would treat the header as client data");
+    assert_eq!(
+        modes(&scenario),
+        [ProxyMode::Off; WEB.len()],
+        "two nodes would treat the header as client data"
+    );
     scenario.roll_out("web");
-    assert_eq!(modes(&scenario), [ProxyMode::Accept; 3]);
+    assert_eq!(modes(&scenario), [ProxyMode::Accept; WEB.len()]);
     scenario.apply("web", "8080", "", &NODES);
-    assert_eq!(modes(&scenario), [ProxyMode::Off; 3], "the first node may switch at any time");
+    assert_eq!(modes(&scenario), [ProxyMode::Off; WEB.len()], "the first node may switch at any time");
     scenario.roll_out("web");
     scenario.deploy("web", &listen("require"), "");
-    assert_eq!(modes(&scenario), [ProxyMode::Require; 3]);
+    assert_eq!(modes(&scenario), [ProxyMode::Require; WEB.len()]);
 }
 
 #[test]
@@ -216,10 +220,6 @@ fn a_failed_node_leaves_its_address_to_its_replacement() {
 fn a_recovery_leaves_no_app_without_endpoints() {
     for (placed, expected) in [(&NODES[..], "n1"), (&[N3][..], "n3")] {
         let mut scenario = Scenario::default();
-        for node in NODES {
-            let member = Member { binary_version: "0.4.0".to_owned(), ..member(&format!("n{node}")) };
-            scenario.log.apply(Change::UpdateMember { node, member }).unwrap();
-        }
         scenario.apply("web", "8080, 0", "", placed);
         scenario.roll_out("web");
         let survivor = flotilla_raft_store::Identity {
