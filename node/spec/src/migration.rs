@@ -147,7 +147,7 @@ mod tests {
             "listen = ['http:80']\nroute = [{ respond = { status = 403, close = true } }]",
             "listen = ['http:80']\nroute = [{ files.root = '/srv' }]",
             "listen = ['http:80']\nroute = [{ rewrite.query.remove = ['a'] }]",
-            "listen = ['http:80']\nupstream.accel_redirect = true",
+            "listen = ['http:80']\nupstream.accel_redirect = true\nroute = [{ match.path_prefix = '/a', files = { root = '/srv', internal = true } }]",
             "listen = ['http:80']\nlog.template = '{uri}'",
         ] {
             assert!(needs(fields), "{fields}");

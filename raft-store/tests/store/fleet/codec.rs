@@ -271,7 +271,7 @@ fn the_encoding_of_sync_events_is_stable() {
     let change =
         Change::RecordSyncEvent { team: None, source: "shop".to_owned(), message: "two mistakes".to_owned() };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
-    assert_eq!(decode_batch(&check_golden("tell.hex", &encode_batch(&batch))), Ok(batch));
+    assert_eq!(decode_batch(&check_golden("sync-event.hex", &encode_batch(&batch))), Ok(batch));
 }
 
 #[test]

@@ -161,7 +161,7 @@ proptest! {
                 let _result = step(&mut first, &mut second, index, &entry)?;
             }
             prop_assert_eq!(&codec::decode_fleet(&codec::encode_fleet(&first)).unwrap(), &first);
-            let has_applied = proposed.change.applied_apps().is_some() && first.apps != before.finalized().apps;
+            let has_applied = proposed.change.applied_apps().is_some() && first.finalized().apps != before.finalized().apps;
             let may_finalize = before.outdated_members().is_empty() && (has_applied || proposed.change == Change::Finalize);
             prop_assert_eq!(first.is_finalized(), before.is_finalized() || may_finalize, "after {:?}", proposed);
             prop_assert!(first.is_finalized() || first.apps.values().all(|app| app.sync.is_none()));
@@ -258,7 +258,11 @@ fn random_walks_reach_every_state() {
         );
         reached.extend(all_desired(&fleet).values().map(|desired| format!("{desired:?}")));
         reached.extend(
-            fleet.events.iter().filter(|event| event.message.ends_with("is gone")).map(|_| "gone".to_owned()),
+            fleet
+                .events
+                .iter()
+                .filter(|event| event.message.ends_with("removed from all nodes"))
+                .map(|_| "gone".to_owned()),
         );
     }
     for state in expected {

@@ -233,7 +233,9 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
         // On its own machine the user of a node needs no certificate.
         let read = async |node: &&Machine| {
             let command = node.command(&format!("--addr {} {command} -o json", node.address));
-            stored_fields(&try_sh(&command).await.map_err(anyhow::Error::msg)?)
+            let output = try_sh(&command).await.map_err(anyhow::Error::msg)?;
+            // The CLI of the previous release prints the stored name of this key.
+            stored_fields(&output.replace("\"answers\":", "\"responses\":"))
         };
         let states = try_join_all(replicas.iter().map(read)).await?;
         ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
@@ -242,7 +244,7 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
 }
 
 /// Removes from a JSON certificate list the fields that a node computes rather than stores: which hosts and apps use a
-/// certificate. Nodes of version 0.2 compute fewer of them.
+/// certificate.
 fn stored_fields(list: &str) -> Result<Value> {
     let mut list: Value = serde_json::from_str(list)?;
     list.as_object_mut().context("the list is not an object")?.remove("hosts");
