@@ -70,10 +70,10 @@ fn run(row: Row) {
         match row {
             Row::CompileOnly => compile_only().await,
             Row::PortEach(apps) => {
-                measure_serving(apps.min((open_files_limit() - 500) / 2), "with a port each", port, origin)
-                    .await;
+                let apps = apps.min((open_files_limit() - 500) / 2);
+                Box::pin(measure_serving(apps, "with a port each", port, origin)).await;
             }
-            Row::OnePort(apps) => measure_serving(apps, "on one port", shared_port, origin).await,
+            Row::OnePort(apps) => Box::pin(measure_serving(apps, "on one port", shared_port, origin)).await,
         }
     });
 }

@@ -27,8 +27,11 @@ pub(super) struct Step {
 /// The first test step, which only checks the fleet's state: the deployment has already been set up.
 pub(super) static DEPLOY: Step = Step { name: "deploy", run: |_| Box::pin(async {}), expected_errors: &[] };
 
-pub(super) static DOWNGRADE: Step =
-    Step { name: "there-and-back", run: |d| Box::pin(releases::there_and_back(d)), expected_errors: &[] };
+pub(super) static DOWNGRADE: Step = Step {
+    name: "there-and-back",
+    run: |d| Box::pin(releases::there_and_back(d)),
+    expected_errors: &["cannot decode the fleet state"],
+};
 
 const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed"];
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];

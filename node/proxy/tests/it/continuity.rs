@@ -47,7 +47,7 @@ impl Events {
 
 async fn in_each_scene(test: impl AsyncFn(Scene)) {
     let scenes = VERSIONS.into_iter().flat_map(|version| [(version, Network::Loopback), (version, SLOW)]);
-    let run = async |(version, network)| test(scene(version, network).await).await;
+    let run = async |(version, network)| test(Box::pin(scene(version, network)).await).await;
     join_all(scenes.map(|row| Box::pin(run(row)))).await;
 }
 

@@ -49,7 +49,6 @@ async fn each_request_is_logged_with_its_outcome() {
         spec: Log { headers: vec!["x-user".into()], ..Log::default() },
         to: LogTo::File(path.clone()),
         node: "n1".into(),
-        ..LogSettings::default()
     };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;

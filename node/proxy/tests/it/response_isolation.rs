@@ -387,22 +387,22 @@ fn enable_hedging(app: &mut App) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_are_never_mixed_up_with_http1_retries() {
-    check_response_isolation(UpstreamProtocol::Http1, enable_retries, 600).await;
+    Box::pin(check_response_isolation(UpstreamProtocol::Http1, enable_retries, 600)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_are_never_mixed_up_with_http2_retries() {
-    check_response_isolation(UpstreamProtocol::Http2, enable_retries, 200).await;
+    Box::pin(check_response_isolation(UpstreamProtocol::Http2, enable_retries, 200)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_are_never_mixed_up_with_http1_hedging() {
-    check_response_isolation(UpstreamProtocol::Http1, enable_hedging, 200).await;
+    Box::pin(check_response_isolation(UpstreamProtocol::Http1, enable_hedging, 200)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_are_never_mixed_up_with_http2_hedging() {
-    check_response_isolation(UpstreamProtocol::Http2, enable_hedging, 200).await;
+    Box::pin(check_response_isolation(UpstreamProtocol::Http2, enable_hedging, 200)).await;
 }
 
 /// Checks that clients receive only their own responses. The app under test also mirrors every request to a second

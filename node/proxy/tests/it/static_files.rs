@@ -58,9 +58,7 @@ impl Tree {
     }
 
     fn node(&self) -> NodeSettings {
-        let mut node = NodeSettings::default();
-        node.file_roots = Some(vec![self.0.path().into()]);
-        node
+        NodeSettings { file_roots: Some(vec![self.0.path().into()]), ..NodeSettings::default() }
     }
 
     fn spec(&self, listen: SocketAddr, targets: &[SocketAddr], settings: &str) -> String {

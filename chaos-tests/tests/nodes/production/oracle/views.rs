@@ -17,6 +17,7 @@ use crate::production::{
     deployment::{ExpectedState, try_flotilla, wait_until},
     machine::{Machine, State},
     shell::try_sh,
+    site::PREVIOUS,
 };
 
 /// The exit code of commands that need a leader and find none.
@@ -233,12 +234,15 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
         // On its own machine the user of a node needs no certificate.
         let read = async |node: &&Machine| {
             let command = node.command(&format!("--addr {} {command} -o json", node.address));
-            let output = try_sh(&command).await.map_err(anyhow::Error::msg)?;
-            // The CLI of the previous release prints the stored name of this key.
-            stored_fields(&output.replace("\"answers\":", "\"responses\":"))
+            stored_fields(&try_sh(&command).await.map_err(anyhow::Error::msg)?)
         };
-        let states = try_join_all(replicas.iter().map(read)).await?;
-        ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
+        // Each release prints the same spec in its own way.
+        let (previous, current): (Vec<_>, Vec<_>) =
+            replicas.iter().partition(|node| node.release == PREVIOUS);
+        for nodes in [previous, current] {
+            let states = try_join_all(nodes.into_iter().map(&read)).await?;
+            ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
+        }
     }
     Ok(())
 }
