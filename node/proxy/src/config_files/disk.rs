@@ -1,7 +1,7 @@
 //! Disk access to the files that configurations refer to. Only regular files are read, with a size limit and a timeout.
 //!
 //! A system call on a hung mount cannot be cancelled, so each call runs on another thread and the caller stops waiting
-//! after [`TIMEOUT`]. Further operations on that path fail immediately until the call has returned.
+//! after `TIMEOUT`. Further operations on that path fail immediately until the call has returned.
 
 use std::{
     cell::{Cell, RefCell},
