@@ -61,7 +61,7 @@ pub(crate) fn write(message: &mut dyn Any, metadata: &mut MetadataMap) {
     });
 }
 
-/// Moves metadata to the fields that are not set. Nothing remains that [`write`] would repeat in a forwarded call.
+/// Moves metadata to the fields that are not set. Nothing remains that [`write()`] would repeat in a forwarded call.
 pub(crate) fn read(message: &mut dyn Any, metadata: &mut MetadataMap) {
     visit(message, |key, field| {
         if !metadata.contains_key(key) {

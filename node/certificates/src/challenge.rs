@@ -46,7 +46,7 @@ fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListener<'_>> {
     apps.into_iter().flat_map(|app| waiting_listeners_of(fleet, node, app)).collect()
 }
 
-/// Returns those of [`waiting_listeners`] that belong to one app.
+/// Returns those of `waiting_listeners` that belong to one app.
 pub fn waiting_listeners_of<'a>(fleet: &'a Fleet, node: NodeId, app: &AppName) -> Vec<WaitingListener<'a>> {
     let Some(issuer) = &fleet.issuer else { return Vec::new() };
     let assignments = fleet.assignments_of(node, app);
