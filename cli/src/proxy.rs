@@ -127,7 +127,9 @@ impl Scheme {
 pub(crate) fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let control = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match &args.log_level {
-        Some(filter) if !globals.output.quiet => globals.init_logging(filter),
+        Some(filter) if !globals.output.quiet => {
+            globals.init_logging(&flotilla_node::filter_for_all_crates(filter))
+        }
         Some(_) | None => globals.log_to_stderr_always(),
     }
     control.block_on(serve(args, globals))

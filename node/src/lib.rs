@@ -56,3 +56,4 @@ pub use node::{
     upgrade::{control_socket::upgrade, supervisor::supervise},
 };
 pub use standalone::{Applied, ApplyError, Standalone};
+pub use telemetry::logging::filter_for_all_crates;

@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -21,9 +21,17 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),
     ("flotilla-oidc", &[]),
+    ("flotilla-net", &["flotilla-http", "flotilla-spec"]),
     (
         "flotilla-proxy",
-        &["flotilla-bundle", "flotilla-filter", "flotilla-http", "flotilla-oidc", "flotilla-spec"],
+        &[
+            "flotilla-bundle",
+            "flotilla-filter",
+            "flotilla-http",
+            "flotilla-oidc",
+            "flotilla-spec",
+            "flotilla-net",
+        ],
     ),
     ("flotilla-raft-store", &["flotilla-spec"]),
     (
@@ -177,6 +185,7 @@ fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
         "node/certificates",
         "node/controllers",
         "node/discovery",
+        "node/net",
         "node/proxy",
         "cli",
         "chaos-tests",
@@ -216,7 +225,7 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     (
         "a thread of their own",
         "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/stdout proxy/src/access_log/writer
-         proxy/src/event_loop proxy/src/config_files/disk proxy/src/config_files/watch proxy/src/proxy src/node/upgrade",
+         proxy/src/event_loop net/src/config_files/disk net/src/config_files/watch proxy/src/proxy src/node/upgrade",
     ),
     (
         "`spawn_blocking`",
@@ -236,11 +245,11 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "`Disk::run`, unless the kernel has the data cached",
-        "proxy/src/net/raw_io proxy/src/file_server/root proxy/src/file_server/sys proxy/src/file_server/tree",
+        "net/src/raw_io proxy/src/file_server/root proxy/src/file_server/sys proxy/src/file_server/tree",
     ),
     (
         "they read only /proc",
-        "proxy/src/net/socket/owner proxy/src/worker/overload
+        "net/src/socket/owner proxy/src/worker/overload
          proxy/src/worker/overload/claims",
     ),
 ];
@@ -250,7 +259,8 @@ fn no_worker_and_no_thread_of_raft_makes_a_blocking_call() {
     let node = root().join("node");
     let mut listed: BTreeSet<_> =
         FILES_THAT_BLOCK.iter().flat_map(|(_, files)| files.split_whitespace()).collect();
-    let crates = ["", "certificates", "controllers", "core", "discovery", "filter", "http", "oidc", "proxy"];
+    let crates =
+        ["", "certificates", "controllers", "core", "discovery", "filter", "http", "net", "oidc", "proxy"];
     let mut unlisted = Vec::new();
     for (path, text) in crates.iter().flat_map(|name| sources(&node.join(name).join("src"))) {
         let file = path.strip_prefix(&node).unwrap().with_extension("").display().to_string();

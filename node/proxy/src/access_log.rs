@@ -17,9 +17,8 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_net::metrics;
 use tokio::sync::{broadcast, mpsc, oneshot};
-
-use crate::metrics;
 
 mod attempts;
 mod builder;

@@ -95,7 +95,7 @@ fn server_config(
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let provider = crate::certificate::provider();
+    let provider = flotilla_net::certificate::provider();
     // The key is not checked against the certificate, because rustls rejects its critical `acmeIdentifier` extension.
     let key = provider.key_provider.load_private_key(key)?;
     let certified = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));

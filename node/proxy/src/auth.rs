@@ -80,12 +80,13 @@ struct FetchStatus {
     app: Arc<str>,
     on_change: OnChange,
     result: arc_swap::ArcSwap<Resolution>,
-    concern: crate::Concern,
+    concern: flotilla_net::concern::Concern,
 }
 
 impl FetchStatus {
     fn new(context: &AuthContext<'_>) -> Self {
-        let (result, concern) = (Arc::new(Resolution::Pending).into(), crate::Concern::default());
+        let (result, concern) =
+            (Arc::new(Resolution::Pending).into(), flotilla_net::concern::Concern::default());
         Self { app: Arc::clone(context.app), on_change: Arc::clone(context.on_change), result, concern }
     }
 

@@ -13,20 +13,20 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Cache};
+use flotilla_net::{
+    ip_rules::Networks,
+    runtime::{
+        client::{AppId, Client},
+        clock::{Clock, Timer},
+    },
+};
 use ipnet::IpNet;
 use tokio::{
     sync::{Notify, mpsc},
     time::{Instant, sleep, timeout_at},
 };
 
-use crate::{
-    limit::admission::Admission,
-    net::ip_rules::Networks,
-    runtime::{
-        client::{AppId, Client},
-        clock::{Clock, Timer},
-    },
-};
+use crate::limit::admission::Admission;
 
 /// Capacity of each of the two queues of new automatic client bans. One holds the bans that are not in the lookup index
 /// yet, and the other holds those that the proxy's subscriber to ban notifications has not read yet. A ban that finds a

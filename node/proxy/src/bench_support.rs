@@ -8,11 +8,11 @@ use std::{
 };
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_net::metrics::{AppMetrics, Registry, TargetMetrics};
 use flotilla_spec::UpstreamProtocol;
 use http::Method;
 
 use crate::{
-    metrics::{AppMetrics, Registry, TargetMetrics},
     model::{PoolSettings, RouteSettings},
     rules::{
         headers::{self, ClientInfo, RequestOptions, ResponseOptions},

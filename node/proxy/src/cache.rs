@@ -14,10 +14,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_net::runtime::clock::millis;
 use flotilla_spec::{Cache, template::Placeholder};
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{app_group::GroupConfig, limit::semaphore::Semaphore, model::CacheScope, runtime::clock::millis};
+use crate::{app_group::GroupConfig, limit::semaphore::Semaphore, model::CacheScope};
 
 pub(crate) mod backoff;
 pub(crate) mod complete_body;
@@ -78,7 +79,7 @@ impl CacheResult {
         }
     }
 
-    pub(crate) fn count(self, metrics: &crate::metrics::CacheMetrics) {
+    pub(crate) fn count(self, metrics: &flotilla_net::metrics::CacheMetrics) {
         match self {
             Self::Hit => metrics.hit.inc(),
             Self::Stale => metrics.stale.inc(),
@@ -281,7 +282,7 @@ impl Caches {
                 // Many generations may retire in a row, and each scan visits every response.
                 tokio::time::sleep(METRICS_INTERVAL).await;
             }
-            crate::metrics::set_cache_memory(self.used_bytes(), self.capacity());
+            flotilla_net::metrics::set_cache_memory(self.used_bytes(), self.capacity());
             if self.partitions().is_empty() {
                 self.shared.has_apps.notified().await;
             }

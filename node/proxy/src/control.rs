@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{certificate::store, metrics, port_key::PortKey, socket::PortSockets};
 use tokio::time::Instant;
 
 use crate::{
@@ -22,7 +23,6 @@ use crate::{
         AuthContext,
         state::{AuthState, Reload},
     },
-    certificate::store,
     generation::{
         listener_filters::ListenerFilters,
         state::{ActiveConfig, Generation, TrafficSplit},
@@ -32,9 +32,7 @@ use crate::{
         admission::{ConnectionLimit, SourceCounts},
         shared::SharedLimits,
     },
-    metrics,
-    model::{AppSettings, NamesPolicy, Protocol, TransportProtocol},
-    net::{port_key::PortKey, socket::PortSockets},
+    model::{AppSettings, NamesPolicy, PortSettings, Protocol, TransportProtocol},
     port::{
         ListenerState, PortBinding,
         ownership::{Claim, Claimant, Claims},
@@ -1123,7 +1121,7 @@ impl ControlState {
             self.ports.insert(key, Box::new(Port::new(listener, sockets, &self.claims)));
         }
         for http3 in
-            config.ports.iter().filter(|port| port.protocol == Protocol::Http3).map(PortKey::from_config)
+            config.ports.iter().filter(|port| port.protocol == Protocol::Http3).map(PortSettings::key)
         {
             let tcp = self.ports.get(&PortKey { transport: TransportProtocol::Tcp, ..http3 });
             self.ports[&http3].listener.tcp_bindings.store(tcp.map(|tcp| Arc::clone(&tcp.listener.bindings)));
@@ -1221,7 +1219,7 @@ impl ControlState {
 }
 
 fn port_keys(config: &AppSettings) -> impl Iterator<Item = PortKey> + '_ {
-    config.ports.iter().map(PortKey::from_config)
+    config.ports.iter().map(PortSettings::key)
 }
 
 fn update_closing_set(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port) {

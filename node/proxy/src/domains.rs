@@ -10,12 +10,11 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use flotilla_net::certificate::store::Entry;
 use flotilla_spec::AppName;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::certificate::store::Entry;
 
 /// How many handshakes may wait for a certificate. Further ones fail at once.
 const WAITING_MAX: usize = 2_048;

@@ -15,6 +15,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    batch,
+    runtime::{clock::TICK, heavy, task::catch_panic, time_slice},
+    socket::PortSockets,
+};
 use tokio::{
     runtime::{Builder, LocalOptions, LocalRuntime, RuntimeMetrics},
     sync::{mpsc, oneshot},
@@ -26,9 +31,7 @@ use crate::{
     accept::listener::{Listeners, OpenPort},
     http::worker::HttpWorker,
     model::ProxyConfig,
-    net::{batch, socket::PortSockets},
     port::ListenerState,
-    runtime::{clock::TICK, heavy, task::catch_panic, time_slice},
     upstream::pool::RunningPool,
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared, handoff::Handoff},
 };
@@ -235,7 +238,7 @@ async fn run(
                 Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
                 #[cfg(feature = "test-hooks")]
                 Some(WorkerCommand::ArmFailpoint { name, done }) => {
-                    crate::runtime::task::FAILPOINT.set(name);
+                    flotilla_net::runtime::task::FAILPOINT.set(name);
                     drop(done);
                 }
                 // The receiver is gone if the caller has timed out.
@@ -268,7 +271,7 @@ async fn run_maintenance(worker: &Rc<HttpWorker>) {
     loop {
         interval.tick().await;
         #[cfg(feature = "test-hooks")]
-        crate::runtime::task::failpoint("event loop");
+        flotilla_net::runtime::task::failpoint("event loop");
         worker.maintain().await;
         worker.preconnector.replenish(worker);
         batch::shrink();

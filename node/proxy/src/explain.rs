@@ -13,6 +13,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader, MalformedHead},
 };
+use flotilla_net::{ip_rules::Networks, metrics::LocalCounter};
 use flotilla_oidc::Endpoint;
 use flotilla_spec::{HashOn, Match, Route, TlsVersion};
 use http::Uri;
@@ -20,9 +21,7 @@ use http::Uri;
 use crate::{
     auth::PathPrefixes,
     file_server::FilePath,
-    metrics::LocalCounter,
     model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
-    net::ip_rules::Networks,
     port::{HostRouter, PortBinding},
     rules::{
         access::AccessRules,

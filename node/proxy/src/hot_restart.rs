@@ -22,6 +22,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::{port_key::PortKey, socket::PortSockets};
 use socket2::Socket;
 
 use crate::{
@@ -30,7 +31,6 @@ use crate::{
         ControlState, PrepareError,
         handoff::{ClientPolicies, SocketSource},
     },
-    net::{port_key::PortKey, socket::PortSockets},
     proxy::Proxy,
     quic::{self, socket::DatagramRouter},
     tls::client_auth::ClientPolicy,

@@ -12,16 +12,18 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use self::worker::HttpWorker;
-use crate::{
-    access_log::Reason,
-    net::close::CloseReason,
-    rules::headers::ClientInfo,
+use flotilla_net::{
+    close::CloseReason,
     runtime::{
         clock::{Expiry, sharing_readings},
         task::box_cold,
     },
+};
+
+use self::worker::HttpWorker;
+use crate::{
+    access_log::Reason,
+    rules::headers::ClientInfo,
     tcp::relay,
     upstream::conn::UpstreamIo,
     worker::{generation::WorkerConfig, port::ListenerRef, shared_connection::ConnectionGuard},

@@ -15,9 +15,6 @@
 extern crate flotilla_panics as tokio;
 
 // The layers, from the bottom up. `docs/architecture.md` describes them.
-pub mod certificate;
-pub mod config_files;
-mod secret;
 
 pub mod domains;
 pub mod model;
@@ -25,11 +22,7 @@ pub mod model;
 mod app_group;
 mod bans;
 mod cache;
-mod concern;
 mod limit;
-pub mod metrics;
-mod net;
-mod runtime;
 mod suspension;
 mod worker_services;
 
@@ -72,15 +65,15 @@ pub mod bench_support;
 pub mod fuzz;
 mod traffic_shift;
 
-pub use concern::Concern;
+pub use flotilla_net::concern::Concern;
 
 pub use control::{
     Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase, PortState,
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
 };
+pub use flotilla_net::{address::Address, certificate, config_files, metrics};
 pub use limit::{rate_limit::counted_address, shared as shared_limits};
 pub use model::{App, Dependency, NodeSettings, ProxyConfig};
-pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;
 pub use app_group::{GroupConfig, Networks};
@@ -88,15 +81,15 @@ pub use auth::{Sign, Signers, UnsignedRequest};
 pub use bans::{AutomaticBan, BanKey, Bans};
 pub use cache::{Caches, PURGE_LEASE, Purge, UrlPattern};
 pub use control::handoff::ClientPolicies;
+pub use flotilla_net::{
+    proxy_protocol::{ProxyHeaderLength, proxy_header_length},
+    socket::default_close_horizon,
+};
 pub use generation::{
     layers::{self, Layers},
     stats::GenerationStats,
 };
 pub use hot_restart::InheritedPort;
-pub use net::{
-    proxy_protocol::{ProxyHeaderLength, proxy_header_length},
-    socket::default_close_horizon,
-};
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 pub use rules::lending::{Lender, Lenders, LendingVersion};

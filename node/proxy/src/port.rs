@@ -17,13 +17,13 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use flotilla_http::head::Head;
+use flotilla_net::{port_key::PortKey, runtime::client::AppId};
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
     generation::state::{ActiveConfig, TrafficSplit},
     limit::{admission::ConnectionLimit, lock},
     model::TransportProtocol,
-    net::port_key::PortKey,
     quic::socket::DatagramRouter,
     rules::{
         headers,
@@ -32,7 +32,6 @@ use crate::{
         split::{self, SplitKey},
         virtual_hosts::PathError,
     },
-    runtime::client::AppId,
 };
 
 mod host_router;

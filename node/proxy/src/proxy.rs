@@ -16,6 +16,13 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    certificate::store,
+    metrics,
+    port_key::PortKey,
+    secret::Secret,
+    socket::{default_close_horizon, owner},
+};
 use flotilla_oidc::SessionStore;
 use tokio::{
     runtime::{Handle, RuntimeMetrics},
@@ -31,7 +38,6 @@ use crate::{
     auth::Signers,
     bans::Bans,
     cache::{Caches, Purge},
-    certificate::store,
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
         ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
@@ -39,14 +45,8 @@ use crate::{
     event_loop::{self, WorkerCommand},
     generation::{filters::Filters, layers::Layers, stats::GenerationStats},
     limit::admission::Admission,
-    metrics,
     model::{App, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
-    net::{
-        port_key::PortKey,
-        socket::{default_close_horizon, owner},
-    },
     port::ownership::{Claim, Claimant},
-    secret::Secret,
     tls::tickets::{TicketKeyStore, TicketKeys},
     upstream::{
         PoolServices, Resolver, TargetOverrides, Weights, balance::Strategies, discovery::Sources,
@@ -217,7 +217,7 @@ impl Proxy {
     pub fn start_with(config: ProxyConfig, extensions: Extensions) -> io::Result<Proxy> {
         let Extensions { strategies, layers, signers, sources } = extensions;
         #[cfg(target_os = "linux")]
-        if let Err(error) = crate::net::socket::fd_table::reserve() {
+        if let Err(error) = flotilla_net::socket::fd_table::reserve() {
             tracing::debug!(%error, "failed to grow the file descriptor table");
         }
         let workers = config.workers.max(1);
@@ -344,7 +344,7 @@ impl Proxy {
     ) -> Result<Box<dyn Fn() -> String + Send + Sync>, String> {
         let auth = Arc::clone(&self.state().auth);
         let file = auth.watch_own(what, path, move |path| {
-            let content = crate::config_files::watch::read_raw(path);
+            let content = flotilla_net::config_files::watch::read_raw(path);
             parse(&content.map_err(|error| format!("failed to read its file: {error}"))?)
         })?;
         Ok(Box::new(move || String::clone(&file.value.load())))
@@ -1116,8 +1116,24 @@ async fn reload_files(inner: Arc<Inner>) {
     let _turn = reloading.lock().await;
     // Disks can be slow, and health checks run on this thread.
     if !with_files.is_empty()
-        && let Err(error) = crate::config_files::disk::batch(move || with_files.refresh()).await
+        && let Err(error) = flotilla_net::config_files::disk::batch(move || with_files.refresh()).await
     {
         tracing::warn!(%error, "failed to check files for changes");
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn starting_a_proxy_grows_the_fd_table() {
+        let _proxy = Proxy::start(ProxyConfig::default()).unwrap();
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let fd_size = status.lines().find_map(|line| line.strip_prefix("FDSize:")).unwrap();
+        assert!(
+            fd_size.trim().parse::<i32>().unwrap() >= flotilla_net::socket::fd_table::target_size(),
+            "{fd_size}"
+        );
     }
 }

@@ -7,17 +7,14 @@
 use std::{cell::RefCell, collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use arc_swap::{ArcSwap, Cache};
+use flotilla_net::{ip_rules::Networks, metrics::AppMetrics};
 use ipnet::IpNet;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
 
-use crate::{
-    limit::admission::{ConnectionLimit, Permit},
-    metrics::AppMetrics,
-    net::ip_rules::Networks,
-};
+use crate::limit::admission::{ConnectionLimit, Permit};
 
 /// Whether an app is paused, in maintenance mode, or both. If both apply, clients that are exempt from maintenance mode
 /// are still subject to the pause: their requests are queued until the app resumes.

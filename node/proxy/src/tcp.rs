@@ -20,24 +20,13 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
-use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::{
-    access_log::{AttemptLog, Reason},
-    limit::memory::Backlog,
+use flotilla_net::{
+    address::Address,
+    batch::BatchedSocket,
+    close::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter, Outcome},
-    model::ProxyVersion,
-    net::{
-        address::Address,
-        batch::BatchedSocket,
-        close::{CloseReason, reset_on_close},
-        proxy_protocol,
-        raw_io::clear_readiness,
-        stream::Stream,
-    },
-    rules::route::RouteRequest,
+    proxy_protocol,
+    raw_io::clear_readiness,
     runtime::{
         buffers::Buffer,
         clock::{Expiry, NEVER, Timer},
@@ -45,6 +34,17 @@ use crate::{
         pipe::Pipe,
         task::spawn_with_cleanup,
     },
+    stream::Stream,
+};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::{
+    access_log::{AttemptLog, Reason},
+    limit::memory::Backlog,
+    model::ProxyVersion,
+    rules::route::RouteRequest,
     upstream::{
         conn::UpstreamGuard,
         conn_pool::InFlight,
@@ -71,7 +71,7 @@ use linger::SendQueues;
 /// A TCP session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. The
 /// session switches to splicing when a read fills the whole copy buffer. This threshold is half the buffer size, so
 /// that a session whose reads are between the two sizes does not switch back and forth.
-const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
+const BULK_BYTES_MIN: usize = flotilla_net::runtime::buffers::BUFFER_BYTES / 2;
 /// How long a TCP session must have lasted before TCP keepalive is enabled on it. Short sessions thus avoid the four
 /// system calls that enable keepalive. The delay is far shorter than the idle time before the first keepalive probe.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
@@ -349,7 +349,7 @@ async fn wait_for_capacity(
 ) -> Result<PickedEndpoint, CloseReason> {
     let config = &worker_config.local.generation.config;
     worker.clock.set(timer, worker.clock.after(worker_config.local.pending_queue().timeout()));
-    let mut reset = crate::net::body_io::watch_for_reset(&client);
+    let mut reset = flotilla_net::body_io::watch_for_reset(&client);
     let waited = attempts
         .wait_for_capacity(worker, worker_config.local.pending_queue(), |cx| {
             match reset.as_mut().is_some_and(|reset| reset.as_mut().poll(cx).is_ready()) {

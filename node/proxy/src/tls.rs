@@ -14,11 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::{ClientAuth, TlsVersion, tls_algorithms::Algorithms};
-use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
-use sha2::{Digest as _, Sha256};
-
-use crate::{
+use flotilla_net::{
     certificate::{
         provider,
         select::{HandshakeRank, Request, Strictness},
@@ -28,10 +24,16 @@ use crate::{
         trust,
         watch::{ChangeDetector, FileStamp},
     },
-    limit::lock,
     metrics,
-    model::{CertificateSource, TlsSettings},
     secret::Secret,
+};
+use flotilla_spec::{ClientAuth, TlsVersion, tls_algorithms::Algorithms};
+use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    limit::lock,
+    model::{CertificateSource, TlsSettings},
 };
 
 pub(crate) mod client_auth;
@@ -64,7 +66,7 @@ pub(crate) struct Tls {
     client_ca_changes: ChangeDetector,
     /// The metadata of the certificate files at the last load.
     certificate_stamps: Mutex<Vec<FileStamp>>,
-    failed_reload: crate::Concern,
+    failed_reload: flotilla_net::concern::Concern,
     /// A digest of the first key file: a secret that survives a restart, and that a worker gets without reading a file.
     pub(crate) key_digest: Option<Secret<[u8; 32]>>,
 }
@@ -97,7 +99,7 @@ impl Tls {
             follows_files: Mutex::new(true),
             client_ca_changes,
             certificate_stamps: Mutex::new(stamps),
-            failed_reload: crate::Concern::default(),
+            failed_reload: flotilla_net::concern::Concern::default(),
             key_digest: files::first_key(config).map(|key| Secret::new(Sha256::digest(key).into())),
         };
         tls.failed_reload.set(tls.current().directory().fault());

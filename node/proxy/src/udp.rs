@@ -26,6 +26,18 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    address::Address,
+    close::CloseReason,
+    datagrams::{self, BATCH, Reply},
+    metrics::Outcome,
+    runtime::{
+        clock::{Expiry, NEVER, TICK, Timer, millis},
+        descriptors::is_shortage,
+        epoll_set,
+    },
+    socket::{PortSockets, self_connect::reject_self_connect},
+};
 use futures_util::FutureExt as _;
 use mio::{Events, Token};
 use slab::Slab;
@@ -37,18 +49,6 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    metrics::Outcome,
-    net::{
-        address::Address,
-        close::CloseReason,
-        datagrams::{self, BATCH, Reply},
-        socket::{PortSockets, self_connect::reject_self_connect},
-    },
-    runtime::{
-        clock::{Expiry, NEVER, TICK, Timer, millis},
-        descriptors::is_shortage,
-        epoll_set,
-    },
     upstream::{connect::Attempts, hash_key, pool::PickError},
     worker::{
         Worker, admit, connection_info,
@@ -61,7 +61,7 @@ use crate::{
 mod hold;
 mod session;
 
-pub(crate) use crate::net::datagrams::Batch;
+pub(crate) use flotilla_net::datagrams::Batch;
 use session::{FlowKey, RetrySession, Session, SessionState};
 
 /// Time between two steps of the sweep for idle UDP sessions. Each step checks a subset of the sessions.

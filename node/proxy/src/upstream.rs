@@ -15,6 +15,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_net::address::Address;
 use flotilla_spec::ReplicationRole;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -26,7 +27,6 @@ use self::{
 use crate::{
     app_group::Membership,
     model::{Dependency, PoolSettings, TransportProtocol},
-    net::address::Address,
     tls::upstream::UpstreamTransport,
 };
 

@@ -19,6 +19,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    metrics::FilterMetrics,
+    runtime::{clock::millis, date::CachedDate, sweep::SweepList, task::EssentialTasks},
+    secret::Secret,
+};
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
@@ -37,12 +42,9 @@ use crate::{
         state::Generation,
     },
     limit::admission::Admission,
-    metrics::FilterMetrics,
     model::{Http2Limits, ProxyConfig},
     port::ListenerState,
     quic::endpoint::QuicShared,
-    runtime::{clock::millis, date::CachedDate, sweep::SweepList, task::EssentialTasks},
-    secret::Secret,
     suspension::{LocalSuspensions, Suspensions},
     tls::failure::FailureLog,
     upstream::{
@@ -146,7 +148,7 @@ pub(crate) struct Worker {
     pub(crate) shared: Arc<WorkerShared>,
     /// Receive buffers for the datagrams of all UDP ports; allocated when the first datagram arrives.
     #[cfg(target_os = "linux")]
-    pub(crate) datagrams: Cell<Option<Box<crate::net::datagrams::Batch>>>,
+    pub(crate) datagrams: Cell<Option<Box<flotilla_net::datagrams::Batch>>>,
     pub(crate) bans: Rc<LocalBans>,
     pub(crate) suspensions: Rc<LocalSuspensions>,
     pub(crate) date: CachedDate,

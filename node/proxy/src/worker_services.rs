@@ -10,13 +10,12 @@ use flotilla_http::{
     pool::{ObjectPool, WriteBufferPool},
     window_budget::WindowBudget,
 };
-
-use crate::{
-    limit::memory::{MemoryBudget, WorkerBudget},
+use flotilla_net::{
     metrics::{LimitMetrics, Registry},
-    runtime::descriptors::Ceiling,
-    runtime::{buffers::ReadBufferPool, clock::Clock, pipe::PipePool},
+    runtime::{buffers::ReadBufferPool, clock::Clock, descriptors::Ceiling, pipe::PipePool},
 };
+
+use crate::limit::memory::{MemoryBudget, WorkerBudget};
 
 pub(crate) struct Services {
     /// The index of this worker thread among the proxy's workers.

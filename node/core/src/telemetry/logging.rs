@@ -23,15 +23,20 @@ fn without_raft(filter: &str) -> String {
     }
 }
 
-/// Repeats each directive for a module of `flotilla_node` with the names of the node's other crates, so that a filter
-/// does not depend on which of them has the module.
-fn for_all_node_crates(filter: &str) -> String {
-    let modules = filter.split(',').filter_map(|directive| directive.trim().strip_prefix("flotilla_node::"));
-    modules.fold(filter.to_owned(), |filter, module| {
-        let filter = format!("{filter},flotilla_node_core::{module},flotilla_node_controllers::{module}");
-        // A module such as `certificates` is a crate of its own.
-        format!("{filter},flotilla_node_{module}")
-    })
+/// Repeats the directives for `flotilla_node` and `flotilla_proxy` with the names of the crates that they consist of, so
+/// that a filter does not depend on which of them has a module.
+pub fn filter_for_all_crates(filter: &str) -> String {
+    let repeat = |directive: &str| {
+        if let Some(module) = directive.strip_prefix("flotilla_node::") {
+            // A module such as `discovery` is a crate of its own.
+            ["core::", "controllers::", ""].map(|part| format!(",flotilla_node_{part}{module}")).concat()
+        } else if let Some(rest) = directive.strip_prefix("flotilla_proxy") {
+            format!(",flotilla_net{rest}")
+        } else {
+            String::new()
+        }
+    };
+    filter.split(',').fold(filter.to_owned(), |filter, directive| filter + &repeat(directive.trim()))
 }
 
 /// sled logs at `trace` from the destructor of a thread-local. Formatting needs another one, which may be gone by then,
@@ -79,7 +84,7 @@ pub fn recent() -> String {
 }
 
 pub fn init(config: &Config) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(without_raft(&for_all_node_crates(&config.log_level)))?;
+    let filter = EnvFilter::try_new(without_raft(&filter_for_all_crates(&config.log_level)))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer((|| QueueWriter).and(|| RecentLinesWriter));
@@ -101,13 +106,21 @@ mod tests {
     #[test]
     fn a_filter_for_a_module_of_the_node_applies_in_any_of_its_crates() {
         let filter =
-            for_all_node_crates("flotilla_node::telemetry=debug,flotilla_node::discovery=debug,warn");
+            filter_for_all_crates("flotilla_node::telemetry=debug,flotilla_node::discovery=debug,warn");
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).finish();
         tracing::subscriber::with_default(subscriber, || {
             assert!(tracing::enabled!(tracing::Level::DEBUG));
             assert!(tracing::enabled!(target: "flotilla_node_discovery::follow", tracing::Level::DEBUG));
             assert!(!tracing::enabled!(target: "flotilla_node_core::raft", tracing::Level::DEBUG));
         });
+    }
+
+    #[test]
+    fn a_filter_for_the_proxy_applies_in_all_of_its_crates() {
+        assert_eq!(
+            filter_for_all_crates("flotilla_proxy=debug,warn"),
+            "flotilla_proxy=debug,warn,flotilla_net=debug"
+        );
     }
 
     #[test]

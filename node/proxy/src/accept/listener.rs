@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{metrics, runtime::task::spawn_detached, socket::PortSockets};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::TcpStream,
@@ -26,13 +27,10 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::{listener_filters, quic},
     http::{self, worker::HttpWorker},
-    metrics,
     model::{Protocol, TransportProtocol},
-    net::socket::PortSockets,
     port::ListenerState,
     quic::hot_restart::OldProcesses,
     rules::headers::ClientInfo,
-    runtime::task::spawn_detached,
     tcp::{self, hold::Selection, socket::LazySocket},
     worker::{
         Worker, admit, connection_info,

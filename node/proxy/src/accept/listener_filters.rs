@@ -14,15 +14,16 @@ mod client_addr;
 mod handshake;
 mod hello;
 
+use flotilla_net::{
+    close::{CloseReason, reset_on_close},
+    runtime::clock::Timer,
+    stream::Stream,
+};
+
 use crate::{
     http::{self, worker::HttpWorker},
     limit::admission::ConnectionPermit,
     model::Protocol,
-    net::{
-        close::{CloseReason, reset_on_close},
-        stream::Stream,
-    },
-    runtime::clock::Timer,
     tcp::{self, Preamble, hold::Selection, socket::LazySocket},
     worker::{
         Worker,

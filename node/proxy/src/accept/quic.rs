@@ -17,6 +17,10 @@ use std::{
 };
 
 use aws_lc_rs::{hmac, rand::SystemRandom};
+use flotilla_net::{
+    close::CloseReason,
+    runtime::{clock::Expiry, task::spawn_detached},
+};
 use flotilla_spec::TlsVersion;
 use quinn::{
     Connecting, Connection, ConnectionError, EndpointConfig, Incoming, crypto::rustls::HandshakeData,
@@ -30,7 +34,6 @@ use crate::{
         h3::{self, error_code},
         worker::HttpWorker,
     },
-    net::close::CloseReason,
     port::{ListenerState, ServerName},
     quic::{
         connection_id::{CidGenerator, Owner},
@@ -40,7 +43,6 @@ use crate::{
         windows::StreamWindow,
     },
     rules::connection_info::TlsSession,
-    runtime::{clock::Expiry, task::spawn_detached},
     tls::{
         Tls,
         failure::{FailureReason, HandshakeFailure},

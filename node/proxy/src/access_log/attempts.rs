@@ -5,8 +5,9 @@ use std::{
     time::Instant,
 };
 
+use flotilla_net::{address::Address, metrics::Outcome};
+
 use super::{SpanId, template::UpstreamTimes};
-use crate::{metrics::Outcome, net::address::Address};
 
 /// A record of the attempts to reach an upstream target for one request or session.
 #[derive(Default)]

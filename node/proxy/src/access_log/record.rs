@@ -7,17 +7,14 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use flotilla_net::{address::Address, close::CloseReason, runtime::clock::Timer};
 use flotilla_spec::{
     LogField, LogFormat, TlsVersion,
     template::{self, LogPart, Placeholder},
 };
 
 use super::{template::TemplateValues, trace::Span};
-use crate::{
-    model::{AppSettings, LogSettings, LogTo},
-    net::{address::Address, close::CloseReason},
-    runtime::clock::Timer,
-};
+use crate::model::{AppSettings, LogSettings, LogTo};
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{config_files::disk, metrics};
 use jiff::{Timestamp, tz::TimeZone};
 use tokio::{
     net::{UdpSocket, UnixDatagram, lookup_host},
@@ -21,9 +22,7 @@ use tracing::{info, warn};
 
 use super::{Record, format};
 use crate::{
-    config_files::disk,
     limit::lock,
-    metrics,
     model::{LogSettings, LogTo},
 };
 
@@ -167,7 +166,7 @@ fn is_syslog_hostname(text: &str) -> bool {
 /// opened. A failed write is not repeated, because a part of it may have arrived.
 async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Receiver<()>) {
     let (mut sink, mut peer) = (None, None);
-    let (concern, _guard) = (crate::Concern::default(), LossGuard(&to, &writes));
+    let (concern, _guard) = (flotilla_net::concern::Concern::default(), LossGuard(&to, &writes));
     if matches!(to, LogTo::SyslogTcp(_)) {
         return tcp::run(&to, &writes, woken).await;
     }
@@ -367,7 +366,8 @@ mod tests {
             queue.push(lines);
             tokio::task::yield_now().await;
         };
-        let is_raised = || crate::Concern::all().iter().any(|concern| concern.contains(&address));
+        let is_raised =
+            || flotilla_net::concern::Concern::all().iter().any(|concern| concern.contains(&address));
         let test = async {
             while !is_raised() {
                 send(b'x').await;
@@ -432,7 +432,7 @@ mod tests {
         lines.add(|text| text.push(b'x'));
         queue.push(lines);
         let receive = async {
-            while !crate::Concern::all().iter().any(|concern| concern.contains(&address)) {
+            while !flotilla_net::concern::Concern::all().iter().any(|concern| concern.contains(&address)) {
                 tokio::task::yield_now().await;
             }
             let (server, mut text) = (tokio::net::TcpListener::bind(&address).await.unwrap(), String::new());

@@ -11,6 +11,7 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_net::{address::Address, metrics::Outcome};
 use tokio::sync::mpsc;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     builder::{hex, should_sample},
     record::{Batch, Record},
 };
-use crate::{metrics::Outcome, net::address::Address, worker_services::Services};
+use crate::worker_services::Services;
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
@@ -310,7 +311,7 @@ mod tests {
 
     #[test]
     fn the_queue_holds_five_seconds_of_batches_from_every_worker() {
-        let ticks = usize::try_from(5_000 / crate::runtime::clock::TICK.as_millis()).unwrap();
+        let ticks = usize::try_from(5_000 / flotilla_net::runtime::clock::TICK.as_millis()).unwrap();
         for workers in [1, 8, 64] {
             let traces = Traces::new(&Arc::new(AccessLog::new(workers).0));
             assert!(traces.batches.max_capacity() >= workers * ticks, "{workers} workers");

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
 
+use flotilla_net::metrics;
 use tokio::{
     runtime::Builder,
     sync::mpsc,
@@ -15,10 +16,7 @@ use super::{
     AccessLog, Batch, WriterMessage, format,
     sink::{self, Lines},
 };
-use crate::{
-    metrics,
-    model::{LogSettings, LogTo},
-};
+use crate::model::{LogSettings, LogTo};
 
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,14 +2,14 @@
 
 use std::{collections::HashSet, path::Path, sync::Arc};
 
+use flotilla_net::config_files::{
+    trust::Entries,
+    watch::{self, DisplayPath},
+};
 use flotilla_spec::ApiKey;
 use sha2::{Digest as _, Sha256};
 
 use super::state::{AuthState, Watched};
-use crate::config_files::{
-    trust::Entries,
-    watch::{self, DisplayPath},
-};
 
 /// The SHA-256 digests of the accepted API keys. Keys are looked up by digest, so the time of a lookup reveals nothing
 /// about them.

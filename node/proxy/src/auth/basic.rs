@@ -16,6 +16,13 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_net::{
+    config_files::{
+        trust::Entries,
+        watch::{self, DisplayPath},
+    },
+    secret::Secret,
+};
 use flotilla_spec::Basic;
 use quick_cache::unsync::Cache;
 use serde::Deserialize as _;
@@ -24,15 +31,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 
 use super::state::{AuthState, Key, Retained, Watched};
-use crate::{
-    app_group::Membership,
-    config_files::{
-        trust::Entries,
-        watch::{self, DisplayPath},
-    },
-    limit::lock,
-    secret::Secret,
-};
+use crate::{app_group::Membership, limit::lock};
 
 /// Maximum number of password hashes that are computed concurrently for one app.
 const CONCURRENT_HASHES_MAX: usize = 2;

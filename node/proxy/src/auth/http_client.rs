@@ -3,6 +3,7 @@
 use std::{fmt, path::Path, sync::Arc};
 
 use bytes::Bytes;
+use flotilla_net::config_files::trust::Entries;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
@@ -11,7 +12,6 @@ use tokio_rustls::TlsConnector;
 use super::state::{AuthState, Watched};
 use crate::{
     app_group::Membership,
-    config_files::trust::Entries,
     tls::upstream::{client_config_for, server_cas, watched_ca_path},
     upstream::{connect_within, one_shot},
 };

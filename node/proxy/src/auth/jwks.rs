@@ -6,6 +6,11 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
+use flotilla_net::config_files::{
+    self,
+    trust::Entries,
+    watch::{DisplayPath, strip_bom},
+};
 use flotilla_oidc::{
     jwt::KeySet,
     key_refresh::{FetchOutcome, KeyRefresh},
@@ -24,16 +29,7 @@ use super::{
     http_client::{self, RedactedUri, RootCerts},
     state::{Key, Retained, Watched},
 };
-use crate::{
-    app_group::Membership,
-    config_files::{
-        self,
-        trust::Entries,
-        watch::{DisplayPath, strip_bom},
-    },
-    model::KeyServer,
-    upstream::TargetStatus,
-};
+use crate::{app_group::Membership, model::KeyServer, upstream::TargetStatus};
 
 /// Total timeout of one JWKS fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -162,7 +158,8 @@ impl Remote {
     }
 
     async fn fetch_and_report(&self) -> FetchOutcome {
-        let result = self.fetch().await.inspect_err(|_| crate::metrics::jwks_fetch_failed(&self.status.app));
+        let result =
+            self.fetch().await.inspect_err(|_| flotilla_net::metrics::jwks_fetch_failed(&self.status.app));
         self.status.set(result.clone().err(), |app| format!("failed to fetch the JWKS of app {app}"));
         self.fetched.send_replace(());
         match result {

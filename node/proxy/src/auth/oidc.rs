@@ -8,6 +8,10 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_net::config_files::{
+    SecretValue,
+    watch::{self, DisplayPath},
+};
 use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, SessionStore, Settings, User};
 use flotilla_spec::OidcHeaderPart;
 use serde_json::Value;
@@ -18,10 +22,6 @@ use super::{
     state::{Key, Retained},
 };
 use crate::{
-    config_files::{
-        SecretValue,
-        watch::{self, DisplayPath},
-    },
     model::{AppSettings, KeyServer, OidcClient, OidcSettings, PortSettings, RouteSettings},
     upstream::TargetStatus,
 };
@@ -274,7 +274,7 @@ fn environment(config: &OidcClient, context: &AuthContext<'_>) -> Result<Environ
         store: Arc::clone(context.sessions),
         tasks: context.tasks.clone(),
         runtime: context.runtime.clone(),
-        on_event: Box::new(move |event| crate::metrics::count_oidc_event(&app, event.label())),
+        on_event: Box::new(move |event| flotilla_net::metrics::count_oidc_event(&app, event.label())),
     })
 }
 

@@ -14,17 +14,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_net::config_files::{
+    self,
+    trust::{self, Entries},
+    watch::{ChangeDetector, DisplayPath, FileStamp},
+};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
-use crate::{
-    config_files::{
-        self,
-        trust::{self, Entries},
-        watch::{ChangeDetector, DisplayPath, FileStamp},
-    },
-    limit::lock,
-};
+use crate::limit::lock;
 
 #[derive(Default)]
 pub(crate) struct AuthState {

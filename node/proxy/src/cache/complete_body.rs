@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_net::runtime::mapping::Mapping;
 
 use super::memory::Reservation;
-use crate::runtime::mapping::Mapping;
 
 /// Minimum size of a cached body that gets a memory mapping of its own, from which it can be sent without a copy. For a
 /// smaller body, creating the mapping and rounding it up to whole pages cost too much.

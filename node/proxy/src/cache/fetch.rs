@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use flotilla_http::head::Head;
+use flotilla_net::runtime::clock::millis;
 use tokio::sync::watch;
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     response::{Body, CachedResponse, Metadata},
     vary::{RewrittenHeaders, Vary},
 };
-use crate::runtime::clock::millis;
 
 /// How long request collapsing (making concurrent cache misses wait for one upstream response) stays disabled for a URL
 /// after an uncacheable response, in milliseconds. A cacheable response re-enables it immediately.

@@ -14,11 +14,11 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use flotilla_http::h1::BodyError;
+use flotilla_net::runtime::mapping::{MappedBytes, Mapping};
 use sha2::{Digest as _, Sha256};
 use slab::Slab;
 
 use super::{complete_body::CompleteBody, memory::Reservation, response::Body};
-use crate::runtime::mapping::{MappedBytes, Mapping};
 
 /// For a response body that is too large to cache, how many bytes may be received from the target ahead of the slowest
 /// client while no other client waits for them.

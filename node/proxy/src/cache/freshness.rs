@@ -7,13 +7,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_http::head::{Head, protected::matches_pattern};
+use flotilla_net::runtime::clock::millis;
 use flotilla_spec::{Cache, StatusLifetime};
 
 use super::{
     directives::{self, Directives},
     vary::{CredentialHeaders, varies_on},
 };
-use crate::runtime::clock::millis;
 
 /// Divisor for heuristic freshness: a response without an explicit lifetime stays fresh for the time since its last
 /// modification divided by this number (RFC 9111 §4.2.2).

@@ -5,10 +5,11 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
+use flotilla_net::port_key::PortKey;
 use sha2::{Digest as _, Sha256};
 
 use super::{ControlState, Effect, GenerationEntry, Phase, PortStage, port_keys};
-use crate::{generation::state::ActiveConfig, net::port_key::PortKey};
+use crate::generation::state::ActiveConfig;
 
 /// A difference between the actual and the desired state of a listening port, which drift detection has found and
 /// already corrected.
@@ -73,7 +74,7 @@ impl ControlState {
         for app in self.apps.values() {
             for entry in app.generations.values().filter(|entry| entry.phase == Phase::Serving) {
                 for config in &entry.generation.config.ports {
-                    let key = PortKey::from_config(config);
+                    let key = config.key();
                     let Some(port) = self.ports.get(&key) else { continue };
                     let Some(owner) = port.owner(&entry.generation.config.app) else { continue };
                     let drift = |kind| Drift {

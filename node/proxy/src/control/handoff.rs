@@ -6,10 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use crate::{
-    net::{port_key::PortKey, socket::PortSockets},
-    tls::client_auth::ClientPolicy,
-};
+use flotilla_net::{port_key::PortKey, socket::PortSockets};
+
+use crate::tls::client_auth::ClientPolicy;
 
 /// The policies for client certificates, by app and listening address.
 pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;

@@ -9,16 +9,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{certificate::select::Strictness, metrics, port_key::PortKey, socket::PortSockets};
 use flotilla_spec::SocketOptions;
 use tokio::time::Instant;
 
 use super::Effect;
 use crate::{
-    certificate::select::Strictness,
     generation::state::{ActiveConfig, Generation},
-    metrics,
     model::PortSettings,
-    net::{port_key::PortKey, socket::PortSockets},
     port::{
         HostRouter, ListenerState, PortBinding, PortBindings,
         ownership::{Claimant, Claims},
@@ -613,5 +611,5 @@ impl Port {
 
 /// Returns a config generation's settings for a listening port; `None` if it does not use that port.
 pub(super) fn port_config(generation: &Generation, key: PortKey) -> Option<&PortSettings> {
-    generation.config.ports.iter().find(|port| PortKey::from_config(port) == key)
+    generation.config.ports.iter().find(|port| port.key() == key)
 }

@@ -11,11 +11,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use flotilla_net::{port_key::PortKey, socket::PortSockets};
+
 use super::ControlState;
 use crate::{
     generation::state::ActiveConfig,
     model::Protocol,
-    net::{port_key::PortKey, socket::PortSockets},
     port::{ListenerState, PortBindings},
 };
 

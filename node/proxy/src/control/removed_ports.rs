@@ -6,10 +6,11 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
+use flotilla_net::metrics;
 use tokio::time::Instant;
 
 use super::{ControlState, Effect};
-use crate::{limit::admission::ConnectionLimit, metrics, port::PortBinding};
+use crate::{limit::admission::ConnectionLimit, port::PortBinding};
 
 /// Sorted by deadline and binding id.
 #[derive(Default)]

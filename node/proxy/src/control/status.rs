@@ -5,7 +5,7 @@ use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use flotilla_spec::ProxyMode;
 
-use super::{ControlState, PortKey, port_owners::PortOwner};
+use super::{ControlState, port_owners::PortOwner};
 use crate::{generation::stats::GenerationStats, model::TransportProtocol, upstream::TargetStatus};
 
 /// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
@@ -118,7 +118,7 @@ impl ControlState {
         let filters = |owner: &PortOwner| owner.binding.active.load_full()?.listener_filters.clone();
         let ports = self.entry(app, generation)?.generation.config.ports.iter();
         ports.filter(|config| config.listen.proxy_protocol == ProxyMode::Off).find_map(|config| {
-            let port = self.ports.get(&PortKey::from_config(config))?;
+            let port = self.ports.get(&config.key())?;
             let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyMode::Off;
             // Any app of a shared port may supply the settings for a new connection.
             let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);

@@ -13,7 +13,7 @@ static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::ne
 const HORIZON: Duration = Duration::from_secs(64);
 
 fn first_port(config: &App) -> PortKey {
-    PortKey::from_config(&config.ports[0])
+    config.ports[0].key()
 }
 
 /// A test fixture with the proxy's port and config generation state and its dependencies, but without worker threads.

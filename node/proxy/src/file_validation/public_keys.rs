@@ -3,10 +3,9 @@
 
 use std::path::Path;
 
-use crate::{
-    certificate::{chain, pem::Pem},
-    model::{App, CertificateSource},
-};
+use flotilla_net::certificate::{chain, pem::Pem};
+
+use crate::model::{App, CertificateSource};
 
 impl App {
     /// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that the app refers to by path,

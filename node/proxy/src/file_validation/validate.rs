@@ -3,10 +3,13 @@
 
 use std::path::Path;
 
-use crate::{
-    auth,
+use flotilla_net::{
     certificate::{chain, pem::Pem},
     config_files::SecretValue,
+};
+
+use crate::{
+    auth,
     model::{AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings},
     tls::{client_auth, upstream::server_cas},
 };

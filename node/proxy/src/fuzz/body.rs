@@ -7,14 +7,14 @@ use std::{
 };
 
 use flotilla_http::h1::Framing;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::{
-    http::body::{BodyDecoder, BodyReader, BodySource},
+use flotilla_net::{
+    body_io::BodyIo,
     metrics::LocalCounter,
-    net::body_io::BodyIo,
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
 };
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::http::body::{BodyDecoder, BodyReader, BodySource};
 
 /// A fake connection for fuzzing that returns its bytes in reads of a fixed size.
 struct FragmentedStream<'a>(std::slice::Chunks<'a, u8>);

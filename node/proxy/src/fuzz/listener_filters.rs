@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use flotilla_net::proxy_protocol::{ParseOutcome, Tlvs, V2_BYTES_MAX, parse, write};
 use rustls::server::Acceptor;
 
 use crate::{
     accept::client_hello::{HELLO_BYTES_MAX, PeekResult, peek},
     model::ProxyVersion,
-    net::proxy_protocol::{ParseOutcome, Tlvs, V2_BYTES_MAX, parse, write},
 };
 
 /// Fuzz target for the PROXY protocol parser: checks that every truncation of a valid header parses as incomplete, and

@@ -60,7 +60,7 @@ pub(crate) struct Filter {
     calling_workers: usize,
     /// Whether `concern` is raised, which takes a lock to find out.
     is_bypassed: AtomicBool,
-    concern: crate::Concern,
+    concern: flotilla_net::concern::Concern,
 }
 
 /// Pre-started instances of a WebAssembly filter that no worker has taken yet.
@@ -183,7 +183,7 @@ impl Filter {
             loading: watch::Sender::new(0),
             calling_workers: if ready.iter().any(Instance::has_calls) { workers } else { 0 },
             is_bypassed: AtomicBool::new(false),
-            concern: crate::Concern::default(),
+            concern: flotilla_net::concern::Concern::default(),
             spares: Mutex::new(Spares { ready, is_starting: false }),
             started: watch::Sender::new(StartOutcome::Started),
         }))

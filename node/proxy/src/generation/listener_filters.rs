@@ -5,12 +5,12 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use flotilla_net::ip_rules::Networks;
 use flotilla_spec::ProxyMode;
 use tokio::time::Instant;
 
 use crate::{
     model::PortSettings,
-    net::ip_rules::Networks,
     tls::{Tls, tickets::TicketScope},
 };
 

@@ -10,6 +10,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
+use flotilla_net::port_key::PortKey;
 use flotilla_spec::ProxyMode;
 
 use super::listener_filters::ListenerFilters;
@@ -19,7 +20,6 @@ use crate::{
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
     model::{AppSettings, PortSettings, Protocol},
-    net::port_key::PortKey,
     rules::{
         access::AccessRules,
         direct_response::HttpsRedirect,
@@ -197,7 +197,7 @@ impl TrafficSplit {
     pub(crate) fn new(newer: &ActiveConfig, percent: u8, older: ActiveConfig, key: PortKey) -> Self {
         let [new, old] = [newer, &older].map(|active| {
             let mut ports = active.generation.config.ports.iter().zip(&*active.generation.host_claims);
-            ports.find(|(port, _)| PortKey::from_config(port) == key).map(|(_, hosts)| hosts)
+            ports.find(|(port, _)| port.key() == key).map(|(_, hosts)| hosts)
         });
         let hosts = new.zip(old).filter(|(new, old)| new.names != old.names);
         let hosts = hosts.map(|(new, old)| Arc::new([new.clone(), old.clone()]));
@@ -248,7 +248,7 @@ impl ActiveConfig {
     pub(crate) fn following(&self, successor: &Arc<Generation>, key: PortKey) -> ActiveConfig {
         let (last, ports) = (self.port_generation(), &successor.config.ports);
         let takes_requests = self.protocol.is_http() && ports.iter().any(|port| port.protocol.is_http());
-        let port = last.config.ports.iter().find(|port| PortKey::from_config(port) == key);
+        let port = last.config.ports.iter().find(|port| port.key() == key);
         let takes_sessions = port.is_some_and(|port| successor.fails_over_for(port, last));
         let generation = if takes_requests || takes_sessions { successor } else { last };
         let own = port.and_then(PortSettings::required_client_ca);

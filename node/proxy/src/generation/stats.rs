@@ -12,9 +12,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::metrics::LATENCY_BUCKETS;
 use tokio::time::Instant;
 
-use crate::{cache::CacheResult, metrics::LATENCY_BUCKETS};
+use crate::cache::CacheResult;
 
 const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 /// A client that disconnects after waiting this long for a response head is assumed to have timed out.

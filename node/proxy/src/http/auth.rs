@@ -6,6 +6,10 @@
 use std::time::Duration;
 
 use flotilla_http::head::Head;
+use flotilla_net::{
+    metrics::AuthMetrics,
+    runtime::clock::{Expiry, millis},
+};
 use flotilla_spec::ExtAuthz;
 use tokio::time::Instant;
 
@@ -21,7 +25,6 @@ use crate::{
         jwt::{self, JwtError},
         may_be_copied, unix_time,
     },
-    metrics::AuthMetrics,
     rules::{
         challenge::{forbidden, unauthorized},
         connection_auth::is_connection_based,
@@ -30,7 +33,6 @@ use crate::{
         policy::AuthOptions,
         route::RouteFilters,
     },
-    runtime::clock::{Expiry, millis},
     worker::generation::WorkerConfig,
 };
 
@@ -250,8 +252,8 @@ fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
 /// is forwarded unchanged, and any failure becomes a 503.
 fn fail_closed(
     error: ProxyError,
-    denied: &crate::metrics::LocalCounter,
-    failed: &crate::metrics::LocalCounter,
+    denied: &flotilla_net::metrics::LocalCounter,
+    failed: &flotilla_net::metrics::LocalCounter,
 ) -> ProxyError {
     match error {
         ProxyError::LocalResponse(_) => {

@@ -16,6 +16,12 @@ use flotilla_http::{
     head::Head,
     pool::{Recycle, clear},
 };
+use flotilla_net::{
+    batch::BatchedSocket,
+    body_io::{BodyIo, Disconnected, watch_for_reset},
+    metrics::LocalCounter,
+    runtime::{buffers::ReadBufferPool, heavy, pipe::Pipe, read_buf::ReadBuffer},
+};
 use tokio::io::AsyncWrite;
 
 use super::{
@@ -23,15 +29,7 @@ use super::{
     splice::{self, RemainingBody},
     upstream::ReplayBuffer,
 };
-use crate::{
-    metrics::LocalCounter,
-    net::{
-        batch::BatchedSocket,
-        body_io::{BodyIo, Disconnected, watch_for_reset},
-    },
-    runtime::{buffers::ReadBufferPool, heavy, pipe::Pipe, read_buf::ReadBuffer},
-    tcp::socket::LazySocket,
-};
+use crate::tcp::socket::LazySocket;
 
 /// Maximum size, in bytes, of a piece of an HTTP body that is copied behind the buffered headers or chunk-size line, so
 /// that both are sent in one plain write. A larger piece is sent with a vectored write instead, without copying. At

@@ -6,6 +6,11 @@ use std::{
 };
 
 use flotilla_http::h1::BodyError;
+use flotilla_net::{
+    close::CloseReason,
+    metrics::{AppMetrics, LocalCounter},
+    runtime::{clock::Expiry, read_buf::ReadBuffer},
+};
 use flotilla_spec::Timeouts;
 use tokio::io::AsyncWrite as _;
 
@@ -18,14 +23,7 @@ use super::{
     splice,
     upstream::{ReplayBody, UploadState, UpstreamResponse},
 };
-use crate::{
-    metrics::{AppMetrics, LocalCounter},
-    net::close::CloseReason,
-    runtime::{clock::Expiry, read_buf::ReadBuffer},
-    tcp::linger::SendQueues,
-    upstream::conn::UpstreamIo,
-    worker::Worker,
-};
+use crate::{tcp::linger::SendQueues, upstream::conn::UpstreamIo, worker::Worker};
 
 /// Ends a call whose target has failed. Clients reconnect after UNAVAILABLE, but report a reset as INTERNAL.
 const GRPC_UNAVAILABLE: &[u8] = b"grpc-status: 14\r\ngrpc-message: the target broke off the call\r\n";

@@ -10,10 +10,11 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::{Head, HeaderField, KnownHeader, tokens},
 };
+use flotilla_net::runtime::heavy;
 use flotilla_spec::{Compression, ContentCoding};
 
 use super::body::BodySource;
-use crate::{cache::vary::add_vary, runtime::heavy};
+use crate::cache::vary::add_vary;
 
 mod encoder;
 

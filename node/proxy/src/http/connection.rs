@@ -11,6 +11,17 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_http::head::{Head, MalformedHead, check_partial, may_be_complete};
+use flotilla_net::{
+    batch::BatchedSocket,
+    body_io::BodyIo,
+    close::{CloseReason, reset_on_close},
+    metrics::{AppMetrics, LimitMetrics},
+    runtime::{
+        clock::{Expiry, Timer},
+        read_buf::ReadBuffer,
+    },
+    stream::Stream,
+};
 use tokio::io::AsyncWrite as _;
 
 use super::{
@@ -24,19 +35,8 @@ use super::{
 use crate::{
     access_log::{Reason, RecordBuilder},
     limit::memory::Account,
-    metrics::{AppMetrics, LimitMetrics},
-    net::{
-        batch::BatchedSocket,
-        body_io::BodyIo,
-        close::{CloseReason, reset_on_close},
-        stream::Stream,
-    },
     port::PortLimits,
     rules::{fixed_response::FixedResponse, headers::ClientInfo},
-    runtime::{
-        clock::{Expiry, Timer},
-        read_buf::ReadBuffer,
-    },
     tcp::{linger, socket::LazySocket},
     upstream::{
         conn::{UpstreamGuard, UpstreamIo},
@@ -575,7 +575,7 @@ impl<C: Downstream> Connection<C> {
     fn log_unparsed(&self, app: Option<&WorkerConfig>, status: u16, reason: Reason) {
         let port = self.listener.port.listener.port;
         let Some(worker_config) = app else {
-            crate::metrics::port_rejected(port, "request");
+            flotilla_net::metrics::port_rejected(port, "request");
             return self.worker.log_request_without_app(port, self.client_info.ip, status);
         };
         worker_config.app_metrics.received_client.add(self.uncounted_bytes as u64);

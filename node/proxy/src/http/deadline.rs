@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, timeout_millis};
+use flotilla_net::runtime::clock::{Clock, Expiry, NEVER, Timer, timeout_millis};
 
 /// The kind of timeout that is running on a client connection, named after the event that it waits for. It determines
 /// what happens when the deadline expires.

@@ -12,12 +12,13 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use super::body::BodyReader;
-use crate::{
-    net::body_io::{BodyIo, Disconnected},
-    rules::error::ProxyError,
+use flotilla_net::{
+    body_io::{BodyIo, Disconnected},
     runtime::clock::Clock,
 };
+
+use super::body::BodyReader;
+use crate::rules::error::ProxyError;
 
 /// An upload that is not being read, because the endpoint accepts no more of it.
 #[derive(Default)]

@@ -16,6 +16,7 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::{Head, KnownHeader, header_lines::write_line},
 };
+use flotilla_net::runtime::clock::Expiry;
 use flotilla_spec::FilterFailure;
 
 use super::{body::BodySource, deadline::Deadline};
@@ -32,7 +33,6 @@ use crate::{
         policy::Policy,
         rewrite::is_editable,
     },
-    runtime::clock::Expiry,
     worker::{
         Worker,
         filter::{InstanceHandle, LocalFilter, RootConfig},
@@ -52,7 +52,7 @@ pub(crate) use instance::start_all;
 /// Maximum number of body bytes that a WebAssembly filter may buffer.
 const BUFFERED_BYTES_MAX: usize = 16 << 20;
 /// The most that one callback gets of a body, also of a cached or buffered one.
-const PIECE_BYTES: usize = crate::runtime::buffers::BUFFER_BYTES;
+const PIECE_BYTES: usize = flotilla_net::runtime::buffers::BUFFER_BYTES;
 /// What the filters hold of a request while no body data passes: its heads and contexts.
 const IDLE_BYTES: u64 = 4 << 10;
 

@@ -7,6 +7,10 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use flotilla_http::{h1::Framing, head::Head, pool::Recycle};
+use flotilla_net::{
+    metrics::AppMetrics,
+    runtime::{clock::stop_sharing_readings, task::box_cold},
+};
 use flotilla_spec::ContentCoding;
 use tokio::time::Instant;
 
@@ -42,7 +46,6 @@ use crate::{
     auth::Claims,
     generation::stats::Waiting,
     limit::memory::{Need, Reservation},
-    metrics::AppMetrics,
     rules::{
         error::ProxyError,
         headers::host_of,
@@ -51,7 +54,6 @@ use crate::{
         policy::Policy,
         route::{PoolCookie, RouteFilters, response_edits::ResponseValues},
     },
-    runtime::{clock::stop_sharing_readings, task::box_cold},
     upstream::concurrency_limit::Permit,
     worker::{
         Worker,

@@ -30,6 +30,16 @@ use flotilla_http::{
     },
     head::MalformedHead,
 };
+use flotilla_net::{
+    body_io::poll_flush_frames,
+    close::{CloseReason, reset_on_close},
+    runtime::{
+        clock::{Expiry, NEVER, Timer, sharing_readings},
+        read_buf::ReadBuffer,
+        task::spawn_detached,
+    },
+    stream::{Stream, TLS_BUFFER_BYTES},
+};
 use h2::Reason;
 use tokio::io::AsyncWrite;
 
@@ -44,17 +54,7 @@ use super::{
 };
 use crate::{
     limit::memory::Backlog,
-    net::{
-        body_io::poll_flush_frames,
-        close::{CloseReason, reset_on_close},
-        stream::{Stream, TLS_BUFFER_BYTES},
-    },
     rules::{fixed_response::FixedResponse, headers::ClientInfo},
-    runtime::{
-        clock::{Expiry, NEVER, Timer, sharing_readings},
-        read_buf::ReadBuffer,
-        task::spawn_detached,
-    },
     worker::port::ListenerRef,
 };
 
@@ -82,7 +82,7 @@ pub(crate) async fn serve(
     // Streams see no socket, so only their writes show that the client is reading.
     #[cfg(target_os = "linux")]
     let _already_closed =
-        socket2::SockRef::from(io.tcp()).set_tcp_notsent_lowat(crate::net::stream::UNSENT_BYTES_MAX);
+        socket2::SockRef::from(io.tcp()).set_tcp_notsent_lowat(flotilla_net::stream::UNSENT_BYTES_MAX);
     let limits = worker.shared.handshake_limits.http2;
     let streams = Rc::new(SharedStreamState::new(timer));
     let mut mux = Mux::new(Peer::Client, limits, Rc::clone(&worker.write_buffers));
@@ -523,7 +523,7 @@ fn handle_request(
 ) -> impl Future<Output = ()> {
     async move {
         #[cfg(feature = "test-hooks")]
-        crate::runtime::task::failpoint("h2 request");
+        flotilla_net::runtime::task::failpoint("h2 request");
         let keep_alive = serve_request(&mut connection, &mut buffers).await;
         connection.worker.request_buffers.put(buffers);
         let Connection { mut io, read_buf, worker, deadline, .. } = connection;

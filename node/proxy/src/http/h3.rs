@@ -8,6 +8,13 @@
 use std::{cell::Cell, future::poll_fn, pin::pin, rc::Rc, task::Poll, time::Duration};
 
 use flotilla_http::head::{Head, MalformedHead};
+use flotilla_net::{
+    close::CloseReason,
+    runtime::{
+        clock::{Expiry, Timer, sharing_readings},
+        task::spawn_detached,
+    },
+};
 use quinn::{Connection as Quic, ConnectionError, RecvStream, SendStream};
 use tokio::time::sleep;
 
@@ -20,13 +27,8 @@ use super::{
 };
 use crate::{
     model::Http2Limits,
-    net::close::CloseReason,
     quic::windows::{StreamWindow, WindowShare, Windows},
     rules::headers::ClientInfo,
-    runtime::{
-        clock::{Expiry, Timer, sharing_readings},
-        task::spawn_detached,
-    },
     worker::{Worker, port::ListenerRef},
 };
 

@@ -14,15 +14,13 @@ use std::{
     time::Duration,
 };
 
-use super::connection::Downstream;
-use crate::{
-    runtime::{
-        clock::{Expiry, Timer, millis},
-        read_buf::ReadBuffer,
-    },
-    tcp::linger::STALL_TIMEOUT,
-    worker::Worker,
+use flotilla_net::runtime::{
+    clock::{Expiry, Timer, millis},
+    read_buf::ReadBuffer,
 };
+
+use super::connection::Downstream;
+use crate::{tcp::linger::STALL_TIMEOUT, worker::Worker};
 
 /// How often a socket's send queue is polled during a lingering close. The kernel sends no event when the queue becomes
 /// empty.

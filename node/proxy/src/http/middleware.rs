@@ -11,6 +11,7 @@ use std::{
 };
 
 use flotilla_http::head::{Head, escape_target, header_lines::write_line};
+use flotilla_net::runtime::clock::{Clock, Expiry};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tower::{BoxError, Service};
 
@@ -23,7 +24,6 @@ use crate::{
         headers::{BadRequest, ClientInfo},
         rewrite::{is_editable, is_path},
     },
-    runtime::clock::{Clock, Expiry},
 };
 
 type LayerFuture = Pin<Box<dyn Future<Output = Result<Response<LayerBody>, BoxError>>>>;

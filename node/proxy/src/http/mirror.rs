@@ -6,6 +6,7 @@
 use std::{rc::Rc, time::Duration};
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_net::runtime::task::spawn_detached;
 
 use super::{
     body::{BodyEncoding, MessageWriter},
@@ -17,7 +18,6 @@ use crate::{
         slots::Slot,
     },
     rules::route::Mirror,
-    runtime::task::spawn_detached,
     worker::{Worker, generation::WorkerConfig},
 };
 

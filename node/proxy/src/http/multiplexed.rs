@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::runtime::clock::{NEVER, Timer};
+
 use super::{
     connection::{CloseAction, Downstream},
     deadline::Deadline,
@@ -16,7 +18,6 @@ use super::{
 use crate::{
     model::HTTP1_REQUESTS_PER_CONNECTION,
     rules::headers::ClientInfo,
-    runtime::clock::{NEVER, Timer},
     worker::{
         Worker,
         port::{ListenerRef, LocalBinding},

@@ -16,6 +16,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    metrics::AppMetrics,
+    runtime::{epoll_set, task::spawn_detached},
+};
 use mio::{Events, Interest, Poll, Registry, Token};
 use slab::Slab;
 use tokio::{io::unix::AsyncFd, net::TcpStream, task::yield_now};
@@ -28,9 +32,7 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    metrics::AppMetrics,
     rules::headers::ClientInfo,
-    runtime::{epoll_set, task::spawn_detached},
     tcp::socket::LazySocket,
     worker::{Worker, port::ListenerRef, shared_connection::ConnectionGuard},
 };
@@ -198,7 +200,7 @@ async fn poll_parked(worker: Rc<HttpWorker>, mut poll: AsyncFd<Poll>) {
     // Waiting fails only when the runtime shuts down.
     while let Ok(mut ready) = poll.readable_mut().await {
         #[cfg(feature = "test-hooks")]
-        crate::runtime::task::failpoint("parking");
+        flotilla_net::runtime::task::failpoint("parking");
         let polled = ready.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
         if let Err(error) = &polled {
             tracing::warn!(%error, "failed to poll parked connections");

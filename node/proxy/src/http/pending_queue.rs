@@ -5,6 +5,7 @@
 
 use std::task::{Context, Poll};
 
+use flotilla_net::runtime::clock::Expiry;
 use flotilla_spec::{LimitScope, Limits};
 
 use super::{
@@ -14,7 +15,6 @@ use super::{
 use crate::{
     limit::semaphore::wait_ahead,
     rules::{error::ProxyError, policy::Policy},
-    runtime::clock::Expiry,
     upstream::{
         concurrency_limit::{self, ConcurrencyLimits, Permit},
         connect::{Attempts, PendingGuard, PickedEndpoint, QueueError},

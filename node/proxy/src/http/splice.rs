@@ -11,17 +11,18 @@ use std::{
 };
 
 use flotilla_http::h1::BodyError;
-use tokio::io::Interest;
-
-use super::body::{BodyDecoder, BodySource, MessageWriter, TransferError};
-use crate::{
+use flotilla_net::{
+    batch::BatchedSocket,
+    body_io::BodyIo,
     metrics::LocalCounter,
-    net::{batch::BatchedSocket, body_io::BodyIo},
     runtime::{
         heavy,
         pipe::{Pipe, PipePool},
     },
 };
+use tokio::io::Interest;
+
+use super::body::{BodyDecoder, BodySource, MessageWriter, TransferError};
 
 /// Minimum number of HTTP body bytes for which `splice(2)` is used. Copying this much through user space costs about as
 /// much as two system calls and a pipe.

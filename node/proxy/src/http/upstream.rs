@@ -17,6 +17,14 @@ use flotilla_http::{
     h1::BodyError,
     head::{Head, KnownHeader},
 };
+use flotilla_net::{
+    metrics::{AppMetrics, Outcome},
+    runtime::{
+        clock::{Clock, Expiry},
+        task::box_cold,
+    },
+    stream::Stream,
+};
 use flotilla_spec::{Retry, UpstreamProtocol};
 
 use super::{
@@ -28,13 +36,7 @@ use super::{
 };
 use crate::{
     access_log::AttemptLog,
-    metrics::{AppMetrics, Outcome},
-    net::stream::Stream,
     rules::{error::ProxyError, headers, policy::Policy},
-    runtime::{
-        clock::{Clock, Expiry},
-        task::box_cold,
-    },
     upstream::{
         concurrency_limit::Permit,
         conn::{UpstreamConn, UpstreamIo},

@@ -6,10 +6,11 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::certificate::store::Store;
 use flotilla_spec::{Certificate, CertificateFiles, SECRET_PREFIX};
 
 use super::{CertificateSource, StickyKey};
-use crate::{certificate::store::Store, domains::Domains};
+use crate::domains::Domains;
 
 /// What an app spec leaves to the machine that serves it. The default directories are relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct NodeSettings {
     /// Encrypts the cookies of OpenID Connect sessions.
     pub login_key: StickyKey,
     /// Directory with a file for each `secret:NAME`. Secrets in headers and checks need a
-    /// [`MemoryDirectory`](crate::config_files::MemoryDirectory) whose name begins with `secret:`.
+    /// [`MemoryDirectory`](flotilla_net::config_files::MemoryDirectory) whose name begins with `secret:`.
     pub secrets: PathBuf,
     /// Directory for the access log files that specs name.
     pub logs: PathBuf,

@@ -2,13 +2,13 @@
 
 use std::{mem::take, path::PathBuf};
 
+use flotilla_net::certificate::select::Request;
 use flotilla_spec::{
     self as spec, AppSpec, Balance, Breaker, Check, CheckKind, HashOn, LimitScope, Limits, Outlier, Override,
     PoolLimits, Resolve, SendProxy, Target, UpstreamHost, UpstreamOptions, UpstreamProtocol,
 };
 
 use super::{AuthService, CertificateSource, DEFAULT_POOL, NodeSettings, ProxyVersion, StickyCookieConfig};
-use crate::certificate::select::Request;
 
 /// A group of targets, and how traffic is balanced across them.
 #[derive(Clone, Debug, PartialEq, Hash)]

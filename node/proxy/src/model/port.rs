@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    certificate::{select::Request, store::Store},
+    port_key::PortKey,
+};
 use flotilla_spec::{self as spec, AppSpec, Listen, ProxyMode, RedirectHttps, TlsVersion};
 
 use super::{NodeSettings, Protocol};
-use crate::{
-    certificate::{select::Request, store::Store},
-    domains::AppDomains,
-};
+use crate::domains::AppDomains;
 
 /// A port that an app listens on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -62,6 +63,10 @@ pub enum CertificateSource {
 }
 
 impl PortSettings {
+    pub(crate) fn key(&self) -> PortKey {
+        PortKey { address: self.listen.address, port: self.listen.port, transport: self.protocol.transport() }
+    }
+
     /// Returns a port without TLS, with the defaults of a spec.
     pub fn new(address: SocketAddr, protocol: Protocol) -> Self {
         let listen = Listen {

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
+use flotilla_net::certificate::{select::Request, store::Store};
 use flotilla_spec::{self as spec, UpstreamHost};
 
 use super::*;
-use crate::certificate::{select::Request, store::Store};
 
 static STORE: std::sync::LazyLock<Store> = std::sync::LazyLock::new(Store::default);
 
@@ -515,7 +515,7 @@ fn a_pool_that_serves_only_udp_gets_a_udp_check() {
 
 #[test]
 fn targets_and_auth_services_get_the_same_identity() {
-    use crate::certificate::{select::Kind, store::Entry};
+    use flotilla_net::certificate::{select::Kind, store::Entry};
     let name = "web.app.internal";
     let chain = flotilla_test_tls::Cert::self_signed(&[name]).pem();
     STORE.insert(Entry::new(name, Kind::Internal, &chain, &[]).unwrap());

@@ -7,6 +7,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_net::certificate::select::HandshakeRank;
 
 use super::{
     PortBinding,
@@ -14,7 +15,6 @@ use super::{
     ownership::Ownership,
 };
 use crate::{
-    certificate::select::HandshakeRank,
     domains::{Demand, Domains},
     rules::{
         headers::without_port,

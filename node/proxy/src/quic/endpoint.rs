@@ -83,7 +83,7 @@ pub(crate) fn transport(limits: &Http2Limits, stream_window: StreamWindow) -> Tr
 
 /// Returns TLS settings for the Initial packets of any QUIC connection. Initial keys are not secret (RFC 9001 §5.2).
 pub(crate) fn initial_crypto() -> Arc<QuicServerConfig> {
-    let config = rustls::ServerConfig::builder_with_provider(crate::certificate::provider())
+    let config = rustls::ServerConfig::builder_with_provider(flotilla_net::certificate::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider supports TLS 1.3")
         .with_no_client_auth()

@@ -18,6 +18,7 @@ use std::{
 };
 
 use aws_lc_rs::hmac;
+use flotilla_net::{metrics, runtime::task::spawn_detached};
 use futures_util::task::AtomicWaker;
 use quinn::{
     AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller,
@@ -26,7 +27,6 @@ use quinn::{
 use tokio::{io::Interest, net::UdpSocket};
 
 use super::{connection_id::CidKey, hot_restart::OldProcesses};
-use crate::{metrics, runtime::task::spawn_detached};
 
 /// Maximum number of datagrams queued for one worker. More are dropped, as on a congested network, and QUIC retransmits.
 const INBOX_CAPACITY: usize = 1024;

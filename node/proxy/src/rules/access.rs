@@ -2,13 +2,13 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use flotilla_net::ip_rules::IpAccessList;
 use flotilla_spec::LimitScope;
 use ipnet::{Ipv4Net, Ipv6Net};
 
 use crate::{
     limit::{admission::SourceCounts, shared::SharedLimits},
     model::AppSettings,
-    net::ip_rules::IpAccessList,
     rules::policy::has_connection_wide_access,
 };
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_http::head::{Head, header_lines::write_line};
+use flotilla_net::config_files::SecretValue;
 use http::StatusCode;
 use regex::bytes::Regex;
 
@@ -13,10 +14,7 @@ use super::{
     rewrite::{EditError, SecretHeaders, Template, TemplateInput, is_path, validate_header},
     sources::mark_local_response,
 };
-use crate::{
-    config_files::SecretValue,
-    model::{AppSettings, PortSettings, RedirectConfig, RespondConfig},
-};
+use crate::model::{AppSettings, PortSettings, RedirectConfig, RespondConfig};
 
 /// A configured fixed response or redirect.
 #[derive(Debug)]

@@ -6,6 +6,7 @@
 use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_bundle::Slot;
+use flotilla_net::ip_rules::IpAccessList;
 use flotilla_spec::{Access, AppSpec, Filter, Listen, Route, claims, covers};
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
 use crate::{
     file_server::Site,
     model::{App, NodeSettings},
-    net::ip_rules::IpAccessList,
 };
 
 /// The versions of each app that serve or have ended recently, the newest first.
@@ -172,11 +172,11 @@ fn filters<'a>(spec: &'a AppSpec, route: &'a Route) -> impl Iterator<Item = &'a 
 #[cfg(test)]
 mod tests {
     use flotilla_http::head::Head;
+    use flotilla_net::metrics::LocalCounter;
     use flotilla_spec::BundleId;
     use http::Method;
 
     use super::*;
-    use crate::metrics::LocalCounter;
 
     fn lender(text: &str, generation: u64, ended_ago: Option<Duration>) -> Lender {
         let files = format!("files.upload = '{}'", BundleId { digest: [0; 32], size: generation });

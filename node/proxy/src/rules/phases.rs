@@ -11,6 +11,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader},
 };
+use flotilla_net::metrics::LocalCounter;
 use flotilla_spec::HashOn;
 use http::Method;
 
@@ -30,7 +31,6 @@ use super::{
 };
 use crate::{
     file_server::Site,
-    metrics::LocalCounter,
     model::{AppSettings, PoolSettings},
     tls::identity::Identity,
     upstream::hash_key,

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_net::ip_rules::IpAccessList;
 use flotilla_spec::{Compression, ErrorPage, Override, Rate, Retry, Timeouts};
 
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
@@ -16,7 +17,6 @@ use crate::{
         shared::SharedLimits,
     },
     model::{AccessSettings, AppSettings, Dependency, FilterSettings, KeyServer, RouteSettings},
-    net::ip_rules::IpAccessList,
     upstream::TargetStatus,
 };
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use flotilla_http::head::{self, Head, protected::matches_pattern};
+use flotilla_net::config_files::SecretValue;
 use flotilla_spec::template::Placeholder;
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
@@ -15,7 +16,7 @@ use super::{
     path::{self, OriginalPath},
     route::compile_pattern,
 };
-use crate::{config_files::SecretValue, model::EditConfig};
+use crate::model::EditConfig;
 
 mod query_edits;
 mod reverse;

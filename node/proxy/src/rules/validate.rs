@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use flotilla_net::{address::is_unix_socket, port_key::PortKey};
 use flotilla_spec::{ProxyMode, UpstreamProtocol};
 
 use super::{
@@ -12,8 +13,7 @@ use super::{
 };
 use crate::{
     auth::{LoginRule, may_be_copied},
-    model::{App, AppSettings, Protocol},
-    net::{address::is_unix_socket, port_key::PortKey},
+    model::{App, AppSettings, PortSettings, Protocol},
 };
 
 impl App {
@@ -42,7 +42,7 @@ fn check_settings(config: &AppSettings) -> Result<(), String> {
     let routes = &config.routes;
     let mut seen = BTreeSet::new();
     if let Some(PortKey { port, .. }) =
-        config.ports.iter().map(PortKey::from_config).find(|key| !seen.insert(*key))
+        config.ports.iter().map(PortSettings::key).find(|key| !seen.insert(*key))
     {
         return Err(format!("port {port} is listed twice"));
     }

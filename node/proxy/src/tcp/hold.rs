@@ -2,13 +2,15 @@
 
 use std::rc::Rc;
 
+use flotilla_net::{
+    close::{CloseReason, reset_on_close},
+    runtime::clock::{NEVER, Timer},
+};
 use tokio::{io::Interest, net::TcpStream};
 
 use crate::{
     model::Protocol,
-    net::close::{CloseReason, reset_on_close},
     rules::split::SplitKey,
-    runtime::clock::{NEVER, Timer},
     suspension::{Decision, QueueFull},
     worker::{Worker, generation::WorkerConfig, port::LocalBinding, session::AdmittedConnection},
 };

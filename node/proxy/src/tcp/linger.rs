@@ -6,13 +6,10 @@
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
+use flotilla_net::{batch::BatchedSocket, raw_io, runtime::clock::Timer, stream::Stream};
 use tokio::io::AsyncWrite;
 
-use crate::{
-    net::{batch::BatchedSocket, raw_io, stream::Stream},
-    runtime::clock::Timer,
-    worker::Worker,
-};
+use crate::worker::Worker;
 
 /// While waiting for sent data to be delivered before closing a connection, how long the peer may acknowledge nothing
 /// before the connection is reset anyway.

@@ -13,19 +13,19 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite};
-
-use crate::{
+use flotilla_net::{
+    close::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter},
-    net::{
-        close::{CloseReason, reset_on_close},
-        stream::Stream,
-    },
     runtime::{
         buffers::Buffer,
         clock::{Expiry, Timer},
         heavy,
     },
+    stream::Stream,
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::{
     tcp::{
         self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
         linger::{self, STALL_TIMEOUT, SendQueues},

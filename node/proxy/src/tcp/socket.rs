@@ -12,12 +12,13 @@ use std::{
     task::{Context, Poll},
 };
 
+use flotilla_net::batch::BatchedSocket;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 
-use crate::{net::batch::BatchedSocket, worker::Worker};
+use crate::worker::Worker;
 
 /// Maximum number of reads from a connection before its socket is registered with the tokio reactor. tokio's
 /// cooperative scheduling covers only registered sockets, so without this limit a task that always has data to read

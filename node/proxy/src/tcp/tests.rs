@@ -2,6 +2,7 @@
 
 use std::{iter, sync::Arc};
 
+use flotilla_net::runtime::clock::TICK;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -11,7 +12,6 @@ use tokio::{
 use super::*;
 use crate::{
     limit::admission::Admission,
-    runtime::clock::TICK,
     upstream::balance::Strategies,
     worker::{HandshakeLimits, Worker, WorkerShared, overload::Overload},
 };

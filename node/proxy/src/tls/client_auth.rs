@@ -8,6 +8,13 @@ use std::{
     },
 };
 
+use flotilla_net::{
+    certificate::{chain::CaBundle, pem},
+    config_files::{
+        trust::Entries,
+        watch::{self, DisplayPath},
+    },
+};
 use flotilla_spec::ClientAuth;
 use rustls::{
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime},
@@ -18,14 +25,7 @@ use x509_parser::{
 };
 
 use super::{client_verifier, files};
-use crate::{
-    certificate::{chain::CaBundle, pem},
-    config_files::{
-        trust::Entries,
-        watch::{self, DisplayPath},
-    },
-    model::TlsSettings,
-};
+use crate::model::TlsSettings;
 
 /// Above this, a handshake for several apps names no CAs, because clients limit the size of its messages.
 const CA_NAMES_BYTES_MAX: usize = 16 * 1024;

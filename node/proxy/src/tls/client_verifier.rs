@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, fmt, ops::RangeInclusive, sync::Arc};
 
+use flotilla_net::certificate::{chain::CaBundle, provider, select::Validity};
 use flotilla_spec::ClientAuth;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
@@ -27,7 +28,6 @@ use x509_parser::{
 };
 
 use super::error;
-use crate::certificate::{chain::CaBundle, provider, select::Validity};
 
 type Crl = CertificateRevocationListDer<'static>;
 type Verifier = Arc<dyn ClientCertVerifier>;

@@ -2,9 +2,8 @@
 
 use std::{cell::Cell, fmt, io, net::SocketAddr, sync::Arc};
 
+use flotilla_net::metrics::{self, families::HANDSHAKE_FAILURE_REASONS};
 use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
-
-use crate::metrics::{self, families::HANDSHAKE_FAILURE_REASONS};
 
 /// Minimum time between two TLS handshake failure logs with the same reason on one worker, in milliseconds. Scanners
 /// cause failures constantly.

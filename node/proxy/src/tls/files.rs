@@ -5,13 +5,13 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_spec::certificate_names;
-
-use crate::{
+use flotilla_net::{
     certificate::{pem::Pem, store::Entry},
     config_files::watch::{self, FileStamp},
-    model::{CertificateSource, TlsSettings},
 };
+use flotilla_spec::certificate_names;
+
+use crate::model::{CertificateSource, TlsSettings};
 
 /// Maximum number of TLS certificates that are loaded from one directory.
 const DIRECTORY_MAX: usize = 10_000;

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_net::certificate::chain::ip_address;
 use sha2::{Digest as _, Sha256};
 use x509_parser::{
     asn1_rs::{Tag, ToDer as _},
@@ -10,8 +11,6 @@ use x509_parser::{
     prelude::{FromDer as _, X509Certificate},
     x509::AttributeTypeAndValue,
 };
-
-use crate::certificate::chain::ip_address;
 
 /// The details of a verified client certificate that are forwarded to targets. All values are printable ASCII.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,15 +6,15 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::certificate::{
+    CertificateInfo,
+    chain::{ChainAndKey, assemble, order_chain},
+    pem::Pem,
+    store::Entry,
+};
 use rustls::sign::CertifiedKey;
 
 use crate::{
-    certificate::{
-        CertificateInfo,
-        chain::{ChainAndKey, assemble, order_chain},
-        pem::Pem,
-        store::Entry,
-    },
     model::TlsSettings,
     tls::files::{self, CertificateLocation},
 };
@@ -85,7 +85,7 @@ fn load_one(location: CertificateLocation) -> Result<Arc<Entry>, String> {
     let chain = Pem::read(&chain)?;
     let key = key.as_deref().map(Pem::read).transpose()?;
     let ChainAndKey { leaf, others, key, .. } =
-        assemble(&chain, key.as_ref().unwrap_or(&chain), &crate::certificate::provider())?;
+        assemble(&chain, key.as_ref().unwrap_or(&chain), &flotilla_net::certificate::provider())?;
     leaf.warn_if_not_valid_now(&name);
     let info = CertificateInfo::from_der(&leaf.der)
         .ok_or_else(|| format!("{}: failed to parse the certificate", chain.path()))?;

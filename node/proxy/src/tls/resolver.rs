@@ -1,10 +1,18 @@
-//! Selects the certificate for a ClientHello, by the rule in [`crate::certificate::select`].
+//! Selects the certificate for a ClientHello, by the rule in [`flotilla_net::certificate::select`].
 
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
 };
 
+use flotilla_net::{
+    certificate::{
+        self,
+        select::{Candidate, Kind, Rank, Request, rank},
+        store::{Entry, Ranked, Store, wildcard_of},
+    },
+    metrics,
+};
 use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -12,13 +20,7 @@ use rustls::{
 
 use super::{files, load};
 use crate::{
-    certificate::{
-        self,
-        select::{Candidate, Kind, Rank, Request, rank},
-        store::{Entry, Ranked, Store, wildcard_of},
-    },
     domains::AppDomains,
-    metrics,
     model::{CertificateSource, TlsSettings},
 };
 

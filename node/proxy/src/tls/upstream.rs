@@ -11,11 +11,8 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::UpstreamProtocol;
-use rustls::{ClientConfig, RootCertStore, client::ResolvesClientCert, pki_types::ServerName};
-
-use super::{error, files, no_verification::NoVerification, resolver::Resolver};
-use crate::{
+use flotilla_net::{
+    address,
     certificate::{
         chain::{self, CaBundle},
         provider,
@@ -25,9 +22,12 @@ use crate::{
         watch::{self, ChangeDetector, FileStamp},
     },
     metrics,
-    model::{PoolSettings, TlsSettings, UpstreamTlsSettings},
-    net::address,
 };
+use flotilla_spec::UpstreamProtocol;
+use rustls::{ClientConfig, RootCertStore, client::ResolvesClientCert, pki_types::ServerName};
+
+use super::{error, files, no_verification::NoVerification, resolver::Resolver};
+use crate::model::{PoolSettings, TlsSettings, UpstreamTlsSettings};
 
 /// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.
 pub(crate) struct UpstreamTransport {
@@ -41,7 +41,7 @@ pub(crate) struct UpstreamTransport {
     alpn: Vec<Vec<u8>>,
     changes: ChangeDetector,
     /// Raised while the client certificate has failed to reload.
-    stale_identity: crate::Concern,
+    stale_identity: flotilla_net::concern::Concern,
     /// The metadata of the upstream TLS files at the time when the current TLS config was built from them.
     loaded_stamps: ArcSwap<Vec<FileStamp>>,
     /// The server name that an upstream endpoint's TLS certificate must match; `None` means the host name of the
@@ -109,7 +109,7 @@ impl UpstreamTransport {
             tls: tls.map(ArcSwap::new),
             alpn,
             changes,
-            stale_identity: crate::Concern::default(),
+            stale_identity: flotilla_net::concern::Concern::default(),
             loaded_stamps: ArcSwap::from_pointee(stamps),
             server_name,
             failure_logged: AtomicBool::new(false),

@@ -2,8 +2,10 @@
 
 use std::{collections::VecDeque, mem};
 
+use flotilla_net::close::CloseReason;
+
 use super::{Relay, SWEEP_INTERVAL, session::FlowKey};
-use crate::{net::close::CloseReason, suspension::Decision, worker::generation::WorkerConfig};
+use crate::{suspension::Decision, worker::generation::WorkerConfig};
 
 /// Maximum memory of the UDP datagrams that one worker queues for one port while its app is paused, in bytes. Further
 /// datagrams are dropped.

@@ -2,14 +2,18 @@
 
 use std::{io, mem, net::SocketAddr, rc::Rc, time::Duration};
 
+use flotilla_net::{
+    address::Address,
+    close::CloseReason,
+    datagrams::LocalAddr,
+    metrics::{AppMetrics, Outcome, UdpMetrics},
+    runtime::clock::millis,
+};
 use tokio::time::Instant;
 
 use crate::{
     access_log::{Reason, RecordBuilder},
     generation::stats::{LocalStats, Waiting},
-    metrics::{AppMetrics, Outcome, UdpMetrics},
-    net::{address::Address, close::CloseReason, datagrams::LocalAddr},
-    runtime::clock::millis,
     upstream::{concurrency_limit::Permit, conn::UpstreamGuard, connect::SessionEndpoint},
     worker::{
         Worker,

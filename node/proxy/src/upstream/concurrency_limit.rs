@@ -18,6 +18,7 @@ use flotilla_spec::Limits;
 use tokio::time::Instant;
 
 pub(crate) use crate::limit::semaphore::{Permit, Semaphore, WaitQueue, wait};
+use flotilla_net::address::Address;
 use flotilla_spec::LimitScope;
 
 use crate::{
@@ -26,7 +27,6 @@ use crate::{
         shared::{SharedLimits, lease::Resource},
     },
     model::AppSettings,
-    net::address::Address,
 };
 
 /// How long the wait queue of an app's concurrency limit keeps a larger capacity and a longer timeout after the app

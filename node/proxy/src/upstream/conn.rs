@@ -16,16 +16,18 @@ use flotilla_http::{
     h2::client::{HEAD_BYTES_MAX, HeadError},
     head::{Head, MalformedHead},
 };
+use flotilla_net::{
+    batch::BatchedSocket,
+    body_io::BodyIo,
+    close::reset_on_close,
+    metrics::{AppMetrics, LocalCounter},
+    raw_io::undelivered,
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+    stream::Stream,
+};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::h2::ClientStreamIo;
-use crate::{
-    metrics::{AppMetrics, LocalCounter},
-    net::{
-        batch::BatchedSocket, body_io::BodyIo, close::reset_on_close, raw_io::undelivered, stream::Stream,
-    },
-    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
-};
 
 /// Maximum size of one read while waiting for an upstream response head. This keeps most of a large body in the socket,
 /// from which `splice(2)` can forward it.

@@ -17,13 +17,17 @@ use std::{
 };
 
 use flotilla_http::head::{Head, KnownHeader};
+use flotilla_net::{
+    address::Address,
+    metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
+    runtime::clock::{TICK, millis},
+    socket::socket_keepalive,
+    stream::Stream,
+};
 use flotilla_spec::{CheckKind, TcpKeepalive, UpstreamProtocol};
 
 use crate::{
-    metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     model::PoolSettings,
-    net::{address::Address, socket::socket_keepalive, stream::Stream},
-    runtime::clock::{TICK, millis},
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, conn::UpstreamConn, ewma::Latency, h2::ClientConn},
     worker_services::Services,
@@ -529,14 +533,12 @@ impl Drop for InFlight {
 mod tests {
     use std::{net::Ipv4Addr, sync::Arc};
 
+    use flotilla_net::metrics::Registry;
     use flotilla_spec::{UpstreamOptions, UpstreamProtocol};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::{
-        metrics::Registry,
-        model::{PoolSettings, UpstreamTlsSettings},
-    };
+    use crate::model::{PoolSettings, UpstreamTlsSettings};
 
     #[tokio::test]
     async fn preconnects_account_for_idle_pending_and_expiring_connections() {

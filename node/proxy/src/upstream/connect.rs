@@ -23,6 +23,15 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    address::Address,
+    metrics::{AppMetrics, Outcome},
+    runtime::{
+        clock::{Expiry, Timer, millis},
+        descriptors::Ceiling,
+    },
+    stream::Stream,
+};
 use flotilla_spec::{Limits, UpstreamProtocol};
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep};
@@ -31,12 +40,6 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     access_log::AttemptLog,
     limit::{memory::SHARE_FACTOR, semaphore::Lane},
-    metrics::{AppMetrics, Outcome},
-    net::{address::Address, stream::Stream},
-    runtime::{
-        clock::{Expiry, Timer, millis},
-        descriptors::Ceiling,
-    },
     upstream::{
         Endpoint,
         balance::mix,
@@ -792,7 +795,7 @@ impl<'a> Attempts<'a> {
     fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
         let all = self.view.set.available.len() + self.view.set.reserve.len() + self.view.set.ejected.len();
         let others = all.saturating_sub(self.tried.len() + concurrent);
-        if others == 0 || self.deadline == crate::runtime::clock::NEVER {
+        if others == 0 || self.deadline == flotilla_net::runtime::clock::NEVER {
             return self.deadline;
         }
         now + self.deadline.saturating_sub(now).div_ceil(2)

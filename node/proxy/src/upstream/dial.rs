@@ -4,6 +4,16 @@ use std::{
     future::poll_fn, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, task::Poll, time::Duration,
 };
 
+use flotilla_net::{
+    address::Address,
+    batch::BatchedSocket,
+    runtime::{
+        clock::{Clock, Expiry, Timer},
+        descriptors::{Ceiling, is_shortage},
+    },
+    socket::self_connect::reject_self_connect,
+    stream::Stream,
+};
 use flotilla_spec::UpstreamProtocol;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::{
@@ -15,13 +25,6 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    net::{
-        address::Address, batch::BatchedSocket, socket::self_connect::reject_self_connect, stream::Stream,
-    },
-    runtime::{
-        clock::{Clock, Expiry, Timer},
-        descriptors::{Ceiling, is_shortage},
-    },
     upstream::conn_pool::{DialKey, LocalEndpoint},
     worker_services::Services,
 };
@@ -169,7 +172,7 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
     if options.purpose == Purpose::Http {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]
-        socket.set_tcp_notsent_lowat(crate::net::stream::UNSENT_BYTES_MAX)?;
+        socket.set_tcp_notsent_lowat(flotilla_net::stream::UNSENT_BYTES_MAX)?;
         if let Some(keepalive) = &endpoint.keepalive() {
             socket.set_tcp_keepalive(keepalive)?;
         }

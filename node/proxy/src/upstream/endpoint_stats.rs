@@ -13,9 +13,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::metrics::Outcome;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{metrics::Outcome, model::PoolSettings};
+use crate::model::PoolSettings;
 
 /// How long after its last failed request an upstream endpoint still counts as failing. The state expires because an
 /// endpoint that gets no more requests cannot show that it has recovered.

@@ -14,9 +14,10 @@ use flotilla_http::{
     h2::{client::HeadError, hpack::PseudoOptions},
     head::{Head, KnownHeader},
 };
+use flotilla_net::body_io::BodyIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{net::body_io::BodyIo, upstream::conn_pool::Checkout};
+use crate::upstream::conn_pool::Checkout;
 
 mod connection;
 mod keepalive;

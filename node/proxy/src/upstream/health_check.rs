@@ -9,6 +9,13 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    address::Address,
+    proxy_protocol::{self, Tlvs},
+    raw_io::undelivered,
+    runtime::descriptors::{Ceiling, is_shortage},
+    socket::self_connect::reject_self_connect,
+};
 use flotilla_spec::{Check, CheckKind};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -18,13 +25,6 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
     model::ProxyVersion,
-    net::{
-        address::Address,
-        proxy_protocol::{self, Tlvs},
-        raw_io::undelivered,
-        socket::self_connect::reject_self_connect,
-    },
-    runtime::descriptors::{Ceiling, is_shortage},
     tls::{error, upstream::UpstreamTransport},
     upstream::{
         dial::dial_unix,
@@ -244,7 +244,7 @@ async fn check_udp(
     socket.connect(address).await?;
     reject_self_connect(&socket, address)?;
     #[cfg(target_os = "linux")]
-    crate::net::datagrams::report_all_errors(std::os::fd::AsFd::as_fd(&socket), address)?;
+    flotilla_net::datagrams::report_all_errors(std::os::fd::AsFd::as_fd(&socket), address)?;
     socket.send(send).await?;
     let receive = async || {
         let mut response = vec![0; UDP_RESPONSE_BYTES_MAX];

@@ -6,8 +6,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use flotilla_net::address::Address;
+
 use super::health_check::without_timing;
-use crate::{limit::lock, model::PoolSettings, net::address::Address};
+use crate::{limit::lock, model::PoolSettings};
 
 /// The number of guards for each [`id`].
 #[derive(Default)]

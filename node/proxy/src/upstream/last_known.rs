@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::concern::Concern;
 use flotilla_spec::Family;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -27,7 +28,7 @@ use super::{
     life_cycle::{Answer, NameState, Publisher, Report},
     resolve::{Query, QueryKind, ResolvedAddress, SrvData},
 };
-use crate::{Concern, limit::lock};
+use crate::limit::lock;
 
 /// How long after the start the files of unused targets are kept for apps that have yet to start. Later, their
 /// addresses may belong to other servers.

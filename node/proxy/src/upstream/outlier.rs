@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use flotilla_net::metrics::Outcome;
 use flotilla_spec::Outlier;
 use tokio::time::Instant;
-
-use crate::metrics::Outcome;
 
 /// Maximum ejection time, however often the endpoint was ejected before.
 const EJECTION_MAX: Duration = Duration::from_secs(300);

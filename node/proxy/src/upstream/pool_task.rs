@@ -27,6 +27,7 @@ pub(super) use self::{
     extra_checks::{CheckRequests, ClientFailures},
     failover::SharedChoice,
 };
+use flotilla_net::metrics;
 use flotilla_spec::{ResolveMode, UpstreamProtocol};
 
 use super::{
@@ -45,7 +46,6 @@ use super::{
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
-    metrics,
     model::{PoolSettings, TransportProtocol},
     tls::upstream::UpstreamTransport,
 };

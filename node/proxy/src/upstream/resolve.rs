@@ -13,6 +13,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{
+    dns::{
+        client::LookupError,
+        files,
+        resolv_conf::{ResolvConf, SystemConfig},
+    },
+    metrics,
+};
 use flotilla_spec::{Family, Resolve, ResolveMode};
 use tokio::{
     sync::{Semaphore, watch},
@@ -21,25 +29,18 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::{
-    client::LookupError,
-    lookup::{DnsAnswer, FamilyCache, look_up},
-    resolv_conf::{ResolvConf, SystemConfig},
-};
+use self::lookup::{DnsAnswer, FamilyCache, look_up};
 use super::{
     Resolution,
     discovery::Sources,
     life_cycle::{Answer, NameState, OVERDUE_AFTER, Publisher, Report},
     scale,
 };
-use crate::{limit::lock, metrics};
+use crate::limit::lock;
 
-mod client;
 mod dial;
-mod files;
 mod lookup;
 mod probe;
-mod resolv_conf;
 
 pub(crate) use dial::connect_within;
 pub use dial::{connect, connect_allowed, connect_from, resolve_host};

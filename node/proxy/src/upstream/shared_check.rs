@@ -25,10 +25,8 @@ use super::{
     health::{self, FailureKind},
     health_check::{self, Probe},
 };
-use crate::{
-    app_group::Membership, limit::lock, metrics, model::ProxyVersion, net::address::Address,
-    tls::upstream::TlsFingerprint,
-};
+use crate::{app_group::Membership, limit::lock, model::ProxyVersion, tls::upstream::TlsFingerprint};
+use flotilla_net::{address::Address, metrics};
 
 mod subscribers;
 

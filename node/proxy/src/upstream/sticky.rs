@@ -7,10 +7,11 @@ use std::{collections::HashMap, sync::Arc};
 
 use aws_lc_rs::hmac;
 use flotilla_http::head::Head;
+use flotilla_net::address::Address;
 use flotilla_spec::{SameSite, StickyCookie};
 
 use super::{EndpointSet, conn_pool::LocalEndpoint};
-use crate::{model::StickyCookieConfig, net::address::Address};
+use crate::model::StickyCookieConfig;
 
 /// The value of a sticky session cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
 type Token = [u8; 16];

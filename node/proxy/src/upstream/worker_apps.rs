@@ -11,13 +11,15 @@ use std::{
     },
 };
 
+use flotilla_net::{
+    metrics::{AppMetrics, LocalCounter, TargetMetrics},
+    runtime::sweep::SweepList,
+};
 use metrics::Counter;
 
 use crate::{
     limit::{lock, memory::Account, slots::AppSlots},
-    metrics::{AppMetrics, LocalCounter, TargetMetrics},
     model::PoolSettings,
-    runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
         Endpoint, Upstream,

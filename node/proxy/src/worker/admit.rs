@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_net::{close::reset_on_close, metrics};
 use socket2::SockRef;
 
 use super::{
@@ -20,9 +21,7 @@ use crate::{
         memory::SHARE_FACTOR,
         semaphore::Permit,
     },
-    metrics,
     model::Protocol,
-    net::close::reset_on_close,
     rules::fixed_response::FixedResponse,
     suspension::Decision,
     worker::Worker,

@@ -10,10 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_net::proxy_protocol;
 
 use super::generation::WorkerConfig;
 use crate::{
-    net::proxy_protocol,
     port::ListenerState,
     rules::{
         connection_info::{ConnectionInfo, TlsSession},

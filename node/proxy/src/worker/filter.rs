@@ -8,13 +8,11 @@ use std::{
 };
 
 use flotilla_filter::Crash;
+use flotilla_net::metrics::FilterMetrics;
 use tokio::sync::Notify;
 
 use super::generation::WorkerConfig;
-use crate::{
-    generation::filters::{Filter, Instance},
-    metrics::FilterMetrics,
-};
+use crate::generation::filters::{Filter, Instance};
 
 /// The configuration for the calls that a filter makes outside of requests. Its timer runs while this exists. The worker
 /// and requests own it, but calls do not, so that a filter cannot keep itself running.

@@ -4,6 +4,10 @@
 
 use std::{cell::OnceCell, rc::Rc, sync::Arc};
 
+use flotilla_net::{
+    metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
+    runtime::client::AppId,
+};
 use metrics::Counter;
 
 use crate::{
@@ -15,9 +19,7 @@ use crate::{
         stats::LocalStats,
     },
     limit::memory::Account,
-    metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     model::Protocol,
-    runtime::client::AppId,
     suspension::LocalSuspensions,
     upstream::{connect::PendingQueue, pool::LocalPool, retry},
     worker::{Worker, filter::LocalFilter},
@@ -46,7 +48,7 @@ pub(crate) struct GenerationGuard(Rc<LocalUserCount>);
 
 impl GenerationGuard {
     /// Returns the id of the config generation that this guard keeps in use. Passing it to
-    /// [`crate::runtime::clock::Clock::abort_generation`] aborts the session or request that holds the guard.
+    /// [`flotilla_net::runtime::clock::Clock::abort_generation`] aborts the session or request that holds the guard.
     pub(crate) fn generation(&self) -> u64 {
         self.0.generation
     }

@@ -18,11 +18,11 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_http::window_budget::WindowBudget;
+use flotilla_net::runtime::descriptors::Ceiling;
 
 use crate::{
     cache::Caches,
     limit::{admission::Admission, memory::MemoryBudget},
-    runtime::descriptors::Ceiling,
 };
 
 mod claims;
@@ -113,7 +113,7 @@ impl Overload {
         let was_shedding = self.is_shedding();
         let now_shedding = should_shed(was_shedding, used, budget);
         self.is_shedding.store(now_shedding, Relaxed);
-        crate::metrics::set_memory_usage(used, budget, now_shedding);
+        flotilla_net::metrics::set_memory_usage(used, budget, now_shedding);
         match (was_shedding, now_shedding) {
             (false, true) => {
                 tracing::warn!(used, budget, "memory is nearly exhausted: rejecting new connections")

@@ -14,6 +14,7 @@ use std::{
 
 use arc_swap::Cache;
 use flotilla_http::head::Head;
+use flotilla_net::runtime::{client::Client, sweep::SweepList};
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
@@ -29,7 +30,6 @@ use crate::{
         split::{self, SplitKey},
         virtual_hosts::PathError,
     },
-    runtime::{client::Client, sweep::SweepList},
     worker::{Worker, generation::WorkerConfig, shared_connection::SharedConnection, tls_client::TlsClient},
 };
 

@@ -3,8 +3,10 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use flotilla_net::runtime::client::Client;
+
 use super::generation::WorkerConfig;
-use crate::{runtime::client::Client, suspension::Decision, worker::Worker};
+use crate::{suspension::Decision, worker::Worker};
 
 impl WorkerConfig {
     /// Returns the identity under which a client of this app is looked up in the ban list; `None` if the client is

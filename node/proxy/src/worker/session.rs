@@ -2,6 +2,10 @@
 
 use std::{rc::Rc, time::Duration};
 
+use flotilla_net::{
+    close::CloseReason,
+    metrics::{AppMetrics, PortMetrics},
+};
 use tokio::time::Instant;
 
 use super::generation::WorkerConfig;
@@ -11,8 +15,6 @@ use crate::{
         admission::{ConnectionPermit, Permit, SourcePermit},
         semaphore,
     },
-    metrics::{AppMetrics, PortMetrics},
-    net::close::CloseReason,
 };
 
 /// A guard for an accepted client connection, which counts it as active and holds its connection limit permits until it

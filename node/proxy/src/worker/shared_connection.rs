@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::close::CloseReason;
 use tokio::sync::Mutex;
 
 use super::{
@@ -20,7 +21,6 @@ use super::{
 use crate::{
     app_group::Membership,
     limit::admission::{ConnectionLimit, ConnectionPermit},
-    net::close::CloseReason,
 };
 
 /// The permits of a connection that may carry HTTP requests.

@@ -13,13 +13,13 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::runtime::clock::{AbortHandle, Timer};
 use flotilla_spec::{TlsVersion, tls_algorithms::Algorithms};
 use rustls::pki_types::CertificateDer;
 
 use crate::{
     generation::state::ActiveConfig,
     port::PortBinding,
-    runtime::clock::{AbortHandle, Timer},
     tls::{Tls, client_auth::Policy, identity::Identity},
     worker::Worker,
 };

@@ -91,7 +91,7 @@ const TESTS: &[(&str, &str, &str)] = &[
     ("abort_on.p99", "proxy/src/generation/stats.rs", "any_latency_limit_is_exact"),
     (
         "socket.user_timeout keepalive.idle keepalive.interval tcp_keepalive.idle tcp_keepalive.interval",
-        "proxy/src/net/socket.rs",
+        "net/src/socket.rs",
         "durations_for_the_kernel_are_rounded_up",
     ),
     ("sticky_cookie.max_age", "proxy/src/upstream/sticky.rs", "max_age_is_rounded_up"),

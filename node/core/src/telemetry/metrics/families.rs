@@ -436,7 +436,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
             "core/src/telemetry/metrics/process.rs",
             "core/src/telemetry/metrics/rollouts.rs",
             "core/src/telemetry/otlp.rs",
-            "proxy/src/metrics.rs",
+            "net/src/metrics.rs",
             "filter/src/shared.rs",
         ];
         let code = files.map(|file| fs::read_to_string(folder.join(file)).unwrap()).concat();

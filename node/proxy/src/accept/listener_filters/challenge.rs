@@ -4,6 +4,7 @@
 use std::io;
 
 use flotilla_http::head::Head;
+use flotilla_net::{batch::BatchedSocket, runtime::clock::Timer};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -13,8 +14,6 @@ use tokio_rustls::StartHandshake;
 use super::hello;
 use crate::{
     acme_challenge::ChallengeStore,
-    net::batch::BatchedSocket,
-    runtime::clock::Timer,
     worker::{
         Worker,
         admit::{RejectReason, reject},

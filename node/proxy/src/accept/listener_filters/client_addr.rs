@@ -3,6 +3,10 @@
 use std::{cell::Cell, io, mem::MaybeUninit, pin::pin, time::Duration};
 
 use bytes::BytesMut;
+use flotilla_net::{
+    proxy_protocol::{self, Header, ParseError, ParseOutcome},
+    runtime::clock::{Expiry, Timer},
+};
 use flotilla_spec::ProxyMode;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
@@ -10,8 +14,6 @@ use tokio::{io::Interest, net::TcpStream};
 use super::RejectReason;
 use crate::{
     limit::admission::ConnectionPermit,
-    net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
-    runtime::clock::{Expiry, Timer},
     worker::{Worker, connection_info::DownstreamInfo, generation::WorkerConfig},
 };
 

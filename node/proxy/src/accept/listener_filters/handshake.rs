@@ -3,6 +3,12 @@
 use std::{fmt, io, rc::Rc};
 
 use bytes::{Bytes, BytesMut};
+use flotilla_net::{
+    batch::BatchedSocket,
+    close::CloseReason,
+    runtime::clock::{Expiry, Timer},
+    stream::Stream,
+};
 use flotilla_spec::TlsVersion;
 use rustls::{HandshakeKind, ProtocolVersion};
 use tokio::net::TcpStream;
@@ -12,10 +18,8 @@ use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
     model::Protocol,
-    net::{batch::BatchedSocket, close::CloseReason, stream::Stream},
     port::ServerName,
     rules::connection_info::TlsSession,
-    runtime::clock::{Expiry, Timer},
     tls::failure::{FailureReason, HandshakeFailure},
     worker::{
         Worker,
@@ -248,7 +252,7 @@ async fn negotiate(
         reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
         return Err(HandshakeError::AlreadyHandled);
     }
-    crate::runtime::heavy::next_slice().await;
+    flotilla_net::runtime::heavy::next_slice().await;
     let stream = hello.into_stream(settings.server(name.address())).await?;
     let (_, session) = stream.get_ref();
     let version = match session.protocol_version() {

@@ -5,6 +5,7 @@
 
 use std::{collections::VecDeque, io, sync::Mutex, time::Duration};
 
+use flotilla_net::{concern::Concern, metrics, raw_io::undelivered};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpStream, lookup_host},
@@ -14,7 +15,7 @@ use tokio::{
 use tracing::info;
 
 use super::{Lines, RETRY_DELAY, WRITE_TIMEOUT, destination, report_loss};
-use crate::{Concern, limit::lock, metrics, model::LogTo, net::raw_io::undelivered};
+use crate::{limit::lock, model::LogTo};
 
 /// How long a server may accept nothing before the connection is replaced. It may have vanished.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,8 +130,8 @@ impl Drop for Sender<'_> {
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let addresses = lookup_host(address).await?.collect();
-    let stream = crate::net::happy_eyeballs::race(None, addresses).await?;
-    crate::net::stream::set_user_timeout(&stream, Some(USER_TIMEOUT));
+    let stream = flotilla_net::happy_eyeballs::race(None, addresses).await?;
+    flotilla_net::stream::set_user_timeout(&stream, Some(USER_TIMEOUT));
     Ok(stream)
 }
 

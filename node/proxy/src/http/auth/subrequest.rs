@@ -7,6 +7,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, HeaderField, KnownHeader, protected::matches_pattern},
 };
+use flotilla_net::runtime::clock::Expiry;
 
 use super::super::{
     body::{BodyEncoding, BodyReader, BodySource},
@@ -23,7 +24,6 @@ use crate::{
         headers::{self, ClientInfo, loop_detection},
         route::RouteFilters,
     },
-    runtime::clock::Expiry,
     worker::generation::WorkerConfig,
 };
 

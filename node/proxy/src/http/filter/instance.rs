@@ -10,6 +10,7 @@ use std::{
 };
 
 use flotilla_filter::{Call, Crash};
+use flotilla_net::runtime::task::{catch_panic, spawn_detached, spawn_with_cleanup};
 use flotilla_spec::FilterFailure;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::time::{Instant, sleep_until};
@@ -20,7 +21,6 @@ use crate::{
         filters::{Instance, StartOutcome},
         state::{ActiveConfig, Generation},
     },
-    runtime::task::{catch_panic, spawn_detached, spawn_with_cleanup},
     worker::{
         Worker,
         filter::{InstanceHandle, LocalFilter, RootConfig},

@@ -9,12 +9,12 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader, header_lines::write_line},
 };
+use flotilla_net::runtime::clock::Expiry;
 
 use super::{Direction, FilterChain};
 use crate::{
     http::{deadline::Deadline, subrequest::SubrequestBody},
     rules::{direct_response::LocalResponse, error::ProxyError},
-    runtime::clock::Expiry,
 };
 
 impl FilterChain {

@@ -10,6 +10,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader},
 };
+use flotilla_net::runtime::clock::stop_sharing_readings;
 use http::Method;
 
 use super::{Exchange, RequestBuffers, RequestPolicyState, files::Trial, login, restrictions};
@@ -33,7 +34,6 @@ use crate::{
         rewrite::TemplateInput,
         route::Split,
     },
-    runtime::clock::stop_sharing_readings,
     tls::identity::Identity,
     worker::{
         admit::{RejectReason, acquire_app_permits, admit_forwarded, record_rejection},

@@ -10,6 +10,7 @@ use std::{
 };
 
 use flotilla_http::h1::{BodyError, Framing};
+use flotilla_net::runtime::clock::Expiry;
 
 use super::{Exchange, RequestBuffers, admit::Destination, downstream::DownstreamBody};
 use crate::{
@@ -21,7 +22,6 @@ use crate::{
     },
     limit::memory::Need,
     rules::{error::ProxyError, headers::is_grpc, phases},
-    runtime::clock::Expiry,
     worker::Worker,
 };
 

@@ -7,6 +7,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, HeaderField, KnownHeader, protected::is_same_variable},
 };
+use flotilla_net::runtime::clock::Expiry;
 use flotilla_spec::template::Placeholder;
 use tokio::{sync::watch, time::Instant};
 
@@ -44,7 +45,6 @@ use crate::{
         rewrite::TemplateInput,
         route::RouteFilters,
     },
-    runtime::clock::Expiry,
     upstream::conn_pool::LocalEndpoint,
 };
 

@@ -4,6 +4,7 @@
 use std::task::Poll;
 
 use flotilla_http::{h1::BodyError, head::Head};
+use flotilla_net::{metrics::LocalCounter, runtime::clock::Clock};
 
 use super::REQUEST_BYTES;
 use crate::{
@@ -16,13 +17,11 @@ use crate::{
         upstream::RequestSource,
     },
     limit::memory::{Need, Reservation},
-    metrics::LocalCounter,
     rules::{
         error::ProxyError,
         headers::{self, ResponseOptions},
         route::response_edits::ResponseEdits,
     },
-    runtime::clock::Clock,
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };

@@ -7,6 +7,7 @@ use flotilla_http::{
     head::{Head, header_lines::write_line},
     percent::write_encoded,
 };
+use flotilla_net::{metrics::LocalCounter, runtime::clock::Expiry};
 use http::Method;
 
 use super::{
@@ -27,7 +28,6 @@ use crate::{
         middleware::MiddlewareCall,
         upstream::UpstreamResponse,
     },
-    metrics::LocalCounter,
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
@@ -38,7 +38,6 @@ use crate::{
         rewrite::TemplateInput,
         route::RouteRequest,
     },
-    runtime::clock::Expiry,
 };
 
 mod routing;

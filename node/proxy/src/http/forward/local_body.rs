@@ -8,6 +8,10 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_net::{
+    batch::BatchedSocket, body_io::BodyIo, close::CloseReason, metrics::LocalCounter, raw_io,
+    runtime::pipe::PipePool,
+};
 
 use super::{
     Exchange, KeepAlive, RequestBuffers,
@@ -22,10 +26,7 @@ use crate::{
         deadline::TimeoutKind,
         filter::Direction,
     },
-    metrics::LocalCounter,
-    net::{batch::BatchedSocket, body_io::BodyIo, close::CloseReason, raw_io},
     rules::{headers::ClientInfo, policy::Policy},
-    runtime::pipe::PipePool,
     tcp::linger::SendQueues,
 };
 

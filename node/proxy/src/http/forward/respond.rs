@@ -10,6 +10,9 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader},
 };
+use flotilla_net::{
+    body_io::BodyIo as _, close::CloseReason, metrics::AppMetrics, runtime::clock::stop_sharing_readings,
+};
 use flotilla_spec::ContentCoding;
 
 use super::{
@@ -32,8 +35,6 @@ use crate::{
         upstream::{UploadState, UpstreamResponse},
     },
     limit::memory::Need,
-    metrics::AppMetrics,
-    net::{body_io::BodyIo as _, close::CloseReason},
     rules::{
         direct_response::{LocalResponse, is_bodiless},
         error::ProxyError,
@@ -41,7 +42,6 @@ use crate::{
         headers::{self, ResponseOptions},
         sources,
     },
-    runtime::clock::stop_sharing_readings,
     worker::{Worker, generation::WorkerConfig},
 };
 

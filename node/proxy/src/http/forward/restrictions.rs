@@ -3,6 +3,10 @@
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll, time::Duration};
 
 use flotilla_http::head::Head;
+use flotilla_net::{
+    close::CloseReason,
+    runtime::clock::{NEVER, millis},
+};
 use tokio::time::Instant;
 
 use super::{Exchange, RequestBuffers, login};
@@ -12,9 +16,7 @@ use crate::{
         connection::{CloseAction, Connection, Downstream},
         deadline::TimeoutKind,
     },
-    net::close::CloseReason,
     rules::{error::ProxyError, phases},
-    runtime::clock::{NEVER, millis},
     suspension::{Decision, QueueFull},
     worker::generation::WorkerConfig,
 };

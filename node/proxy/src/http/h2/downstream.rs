@@ -11,13 +11,9 @@ use flotilla_http::{
     h2::{stream::ServerStream, window::GROWN_BYTES_MAX},
     head::Head,
 };
+use flotilla_net::{body_io::BodyIo, runtime::clock::Timer, stream::Stream};
 
-use crate::{
-    http::connection::Downstream,
-    net::{body_io::BodyIo, stream::Stream},
-    runtime::clock::Timer,
-    worker::Worker,
-};
+use crate::{http::connection::Downstream, worker::Worker};
 
 /// How long the proxy reads and discards the rest of an HTTP/2 request body after sending an early response, before it
 /// resets the stream. It is short, because browsers report the response only once their upload has ended.

@@ -21,6 +21,11 @@ use flotilla_http::{
     },
     head::{Head, MalformedHead},
 };
+use flotilla_net::{
+    body_io::BodyIo,
+    runtime::clock::{Expiry, Timer},
+    stream::Stream,
+};
 use quinn::{Connection, RecvStream, SendStream, VarInt, WriteError};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -31,14 +36,7 @@ use super::{
     super::{connection::Downstream, linger::SEND_TIME_MAX},
     error_code,
 };
-use crate::{
-    limit::memory::Account,
-    net::{body_io::BodyIo, stream::Stream},
-    quic::windows::WindowShare,
-    runtime::clock::{Expiry, Timer},
-    tcp::linger::STALL_TIMEOUT,
-    worker::Worker,
-};
+use crate::{limit::memory::Account, quic::windows::WindowShare, tcp::linger::STALL_TIMEOUT, worker::Worker};
 
 /// Maximum number of bytes to read at once from an HTTP/3 request stream.
 const CHUNK_BYTES: usize = 64 * 1024;

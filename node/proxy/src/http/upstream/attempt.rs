@@ -10,6 +10,7 @@ use flotilla_http::{
     h2::client::HeadError,
     head::{Head, KnownHeader},
 };
+use flotilla_net::{body_io::BodyIo as _, metrics::AppMetrics, runtime::clock::Expiry};
 use flotilla_spec::UpstreamProtocol;
 
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
@@ -20,10 +21,7 @@ use crate::{
         deadline::{Deadline, TimeoutKind},
         splice,
     },
-    metrics::AppMetrics,
-    net::body_io::BodyIo as _,
     rules::{headers, policy::Policy},
-    runtime::clock::Expiry,
     tcp::linger::undelivered,
     upstream::{
         conn::{UpstreamConn, UpstreamIo},

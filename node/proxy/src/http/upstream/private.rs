@@ -16,6 +16,7 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_net::runtime::clock::{Expiry, millis};
 use flotilla_spec::UpstreamProtocol;
 use tokio::{sync::Notify, time::timeout};
 
@@ -27,7 +28,6 @@ use crate::{
         connection_auth::{self, Credentials},
         error::ProxyError,
     },
-    runtime::clock::{Expiry, millis},
     upstream::{
         conn::UpstreamConn,
         conn_pool::{Holder, LocalEndpoint},

@@ -6,12 +6,12 @@
 use std::task::{Context, Poll};
 
 use flotilla_http::{h1::BodyError, head::Head};
+use flotilla_net::runtime::clock::Clock;
 
 use super::RequestSource;
 use crate::{
     http::{body::BodySource, splice::RemainingBody},
     rules::error::ProxyError,
-    runtime::clock::Clock,
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };

@@ -6,13 +6,11 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_net::ip_rules::Networks;
 use flotilla_spec::TlsVersion;
 
 use super::forwarded;
-use crate::{
-    net::ip_rules::Networks,
-    rules::split::{AddressKind, SplitKey},
-};
+use crate::rules::split::{AddressKind, SplitKey};
 
 /// A client's address and scheme, preformatted for headers. Formatting an address costs as much as parsing a small
 /// request, so this is normally built once per connection. It is built per request only if the peer is a trusted proxy,

@@ -7,9 +7,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use flotilla_http::head::{Head, HeaderField, KnownHeader, is_host};
+use flotilla_net::ip_rules::Networks;
 
 use super::client_info::ClientInfo;
-use crate::net::ip_rules::Networks;
 
 /// The client of a request, according to the forwarding headers from a trusted proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

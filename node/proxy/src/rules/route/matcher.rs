@@ -6,14 +6,13 @@ use flotilla_http::{
     head::{Head, protected::is_same_variable},
     percent::form_decoded,
 };
+use flotilla_net::{config_files::SecretValue, metrics::LocalCounter};
 use flotilla_spec::{Override, Scheme, ValueMatch};
 use http::Method;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{CompileError, PathForm, expression::Expression};
 use crate::{
-    config_files::SecretValue,
-    metrics::LocalCounter,
     model::{Action, FieldMatch, RespondConfig, RouteSettings},
     rules::{
         headers::{self, ClientInfo},

@@ -1,12 +1,12 @@
 //! Holds the spec's verdict on the order of routes against what the router does with requests.
 
 use flotilla_http::head::Head;
+use flotilla_net::metrics::LocalCounter;
 use flotilla_spec::{AppSpec, Format, Route, validate};
 use proptest::{prelude::*, sample::select};
 
 use super::{RouteRequest, Router};
 use crate::{
-    metrics::LocalCounter,
     model::{App, NodeSettings},
     rules::headers::ClientInfo,
 };

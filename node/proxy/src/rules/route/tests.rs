@@ -1,9 +1,9 @@
 use flotilla_http::head::Head;
+use flotilla_net::metrics::LocalCounter;
 use flotilla_spec::{Mirror, ValueMatch};
 
 use super::*;
 use crate::{
-    metrics::LocalCounter,
     model::{Action, FieldMatch, PathMatch, RespondConfig, RouteSettings, SplitConfig},
     rules::headers::ClientInfo,
 };

@@ -15,6 +15,12 @@ use flotilla_http::h2::{
     frame::{ACK, DATA, Frame, H2Error, HEADERS, SETTINGS},
     window::GROWN_BYTES_MAX,
 };
+use flotilla_net::{
+    body_io::poll_flush_frames,
+    metrics::AppMetrics,
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer, task::spawn_detached},
+    stream::Stream,
+};
 use h2::Reason;
 use tokio::{
     io::AsyncWrite,
@@ -26,9 +32,6 @@ use super::{
     keepalive::{Action, Keepalive},
 };
 use crate::{
-    metrics::AppMetrics,
-    net::{body_io::poll_flush_frames, stream::Stream},
-    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer, task::spawn_detached},
     upstream::{
         conn::UpstreamGuard,
         conn_pool::{Checkout, PendingConnect},
@@ -320,7 +323,7 @@ impl ConnTask {
         // An HTTP/1 response parses as an oversized frame.
         while let Some((frame, length)) = Frame::parse(self.read_buf.bytes())? {
             #[cfg(feature = "test-hooks")]
-            crate::runtime::task::failpoint("h2 upstream");
+            flotilla_net::runtime::task::failpoint("h2 upstream");
             state.streams.recv_frame(&frame)?;
             if frame.kind == SETTINGS && !frame.has_flag(ACK) {
                 state.set_speaks_h2(true);

@@ -1,5 +1,6 @@
 //! A TCP health check that exchanges messages with the server: the steps of a spec, or those in `protocols`.
 
+use flotilla_net::config_files::SecretValue;
 use flotilla_spec::{CheckKind, CheckStep, Override};
 use futures_util::FutureExt as _;
 use tokio::{
@@ -8,7 +9,7 @@ use tokio::{
 };
 
 use super::{CheckError, Probe, Stage, TlsParams, io_error, protocols, tls_handshake, tls_params};
-use crate::{config_files::SecretValue, upstream::lineage::Lineage};
+use crate::upstream::lineage::Lineage;
 
 /// A check fails when the server has sent more.
 const RECEIVED_BYTES_MAX: usize = 64 * 1024;

@@ -3,6 +3,7 @@
 use std::{error::Error as _, io, pin::pin};
 
 use bytes::Bytes;
+use flotilla_net::config_files::SecretValue;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::{
     Request,
@@ -14,7 +15,6 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{CheckError, io_error};
-use crate::config_files::SecretValue;
 
 const USER_AGENT: &str = "flotilla-check";
 /// Maximum number of bytes of an HTTP health check's response body that are searched for the expected text.

@@ -4,6 +4,7 @@
 
 use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
 
+use flotilla_net::metrics;
 use flotilla_spec::ReplicationRole;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::{
@@ -14,7 +15,6 @@ use tokio::{
 use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask, with_port};
 use crate::{
     limit::lock,
-    metrics,
     upstream::{
         NamedAddress,
         health::{CheckError, CheckResult, FailureKind},

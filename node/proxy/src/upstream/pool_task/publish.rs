@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::{address::Address, metrics};
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -14,9 +15,7 @@ use super::{
     target::{FamilyPreference, Target, TargetAddress},
 };
 use crate::{
-    metrics,
     model::Dependency,
-    net::address::Address,
     upstream::{
         Endpoint, EndpointError, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
         select::{self, Candidate, Selection},

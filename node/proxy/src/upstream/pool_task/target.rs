@@ -6,12 +6,12 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_net::address::{self, Address};
 use tokio::sync::watch;
 
 use super::{EndpointState, with_port};
 use crate::{
     model::PoolSettings,
-    net::address::{self, Address},
     upstream::{
         NamedAddress, Resolution, discovery,
         life_cycle::{NameState, Publisher, Zones},

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::happy_eyeballs::race;
 use flotilla_spec::Resolve;
 use tokio::{
     net::TcpStream,
@@ -16,7 +17,7 @@ use tokio::{
 };
 
 use super::{FamilyCache, Query, QueryKind, Resolver};
-use crate::{app_group::Membership, limit::lock, net::happy_eyeballs::race};
+use crate::{app_group::Membership, limit::lock};
 
 /// How long a caller waits for a lookup before it uses the previous answer (RFC 8767 §5).
 const ANSWER_WAIT: Duration = Duration::from_millis(500);

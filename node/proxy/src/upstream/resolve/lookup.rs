@@ -8,6 +8,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_net::dns::{
+    client::{self, LookupError, Records},
+    resolv_conf::SystemConfig,
+};
 use flotilla_spec::Family;
 use futures_util::future::join_all;
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -16,11 +20,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    Query, QueryKind, ResolvedAddress, SrvData,
-    client::{self, LookupError, Records},
-    resolv_conf::SystemConfig,
-};
+use super::{Query, QueryKind, ResolvedAddress, SrvData};
 use crate::upstream::{life_cycle::ABSENT_HOLD, scale_to};
 
 /// Maximum number of hosts that are used from one SRV answer.

@@ -2,15 +2,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use flotilla_net::dns::{
+    files,
+    resolv_conf::{ResolvConf, SystemConfig},
+};
 use flotilla_spec::Family;
 use hickory_proto::rr::{RData, RecordType};
 use tokio::{sync::Semaphore, time::timeout};
 
-use super::{
-    LOOKUP_TIMEOUT, SOCKETS_MAX, files,
-    lookup::search,
-    resolv_conf::{ResolvConf, SystemConfig},
-};
+use super::{LOOKUP_TIMEOUT, SOCKETS_MAX, lookup::search};
 
 pub struct DnsProbe {
     config: SystemConfig,

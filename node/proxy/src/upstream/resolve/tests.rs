@@ -423,12 +423,13 @@ async fn a_resolver_that_starts_during_an_outage_uses_the_stored_answers() {
         let mut sources = Sources::default();
         sources.store_in(directory.path());
         let resolver = Resolver::with_config(Some(server.address), sources);
-        let mut servers = ResolvConf::parse("search other.test", &resolv_conf::ResolverEnv::default());
+        let mut servers =
+            ResolvConf::parse("search other.test", &flotilla_net::dns::resolv_conf::ResolverEnv::default());
         servers.addresses = vec![server.address];
-        resolver
-            .shared
-            .system
-            .send_replace(Arc::new(SystemConfig { hosts: resolv_conf::Hosts::parse(""), servers }));
+        resolver.shared.system.send_replace(Arc::new(SystemConfig {
+            hosts: flotilla_net::dns::resolv_conf::Hosts::parse(""),
+            servers,
+        }));
         resolver
     };
     server.set("web.test.other.test", "10.0.0.2");

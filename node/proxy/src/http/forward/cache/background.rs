@@ -5,6 +5,7 @@
 use std::{rc::Rc, sync::Arc, task::Poll};
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_net::runtime::task::spawn_detached;
 use tokio::time::Instant;
 
 use super::{
@@ -28,7 +29,6 @@ use crate::{
         error::ProxyError,
         headers::{self, ClientInfo},
     },
-    runtime::task::spawn_detached,
     upstream::concurrency_limit::Permit,
 };
 

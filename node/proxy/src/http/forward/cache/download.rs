@@ -8,6 +8,7 @@ use std::{
 };
 
 use flotilla_http::h1::Framing;
+use flotilla_net::runtime::clock::NEVER;
 use tokio::time::Instant;
 
 use super::store::FetchContext;
@@ -22,7 +23,6 @@ use crate::{
         deadline::TimeoutKind,
         upstream::UpstreamResponse,
     },
-    runtime::clock::NEVER,
 };
 
 pub(super) struct Download {
@@ -48,7 +48,7 @@ impl Download {
         (framing, keeps_alive): (Framing, bool),
     ) {
         #[cfg(feature = "test-hooks")]
-        crate::runtime::task::failpoint("cache download");
+        flotilla_net::runtime::task::failpoint("cache download");
         let (worker, local, mut deadline) =
             (&context.worker, &context.worker_config.local, context.deadline());
         let policy = local.generation.policies.of(context.route);

@@ -8,6 +8,14 @@ use std::{
 };
 
 use flotilla_http::{h1::BodyError, head::Head};
+use flotilla_net::{
+    body_io::BodyIo,
+    metrics::LocalCounter,
+    runtime::{
+        clock::{Clock, Expiry},
+        pipe::{Pipe, PipePool},
+    },
+};
 
 use super::{
     background::{Destination, RepeatedRequest},
@@ -26,13 +34,7 @@ use crate::{
         },
         splice,
     },
-    metrics::LocalCounter,
-    net::body_io::BodyIo,
     rules::{headers::ClientInfo, policy::Policy},
-    runtime::{
-        clock::{Clock, Expiry},
-        pipe::{Pipe, PipePool},
-    },
 };
 
 /// A reader of a cached response body that counts the bytes read.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_net::runtime::task::spawn_detached;
 use flotilla_spec::LimitScope;
 use tokio::time::Instant;
 
@@ -27,7 +28,6 @@ use crate::{
         error::ProxyError,
         headers::{self, ResponseOptions},
     },
-    runtime::task::spawn_detached,
     upstream::concurrency_limit::Permit,
     worker::{Worker, generation::WorkerConfig},
 };

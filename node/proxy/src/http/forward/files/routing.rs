@@ -6,6 +6,7 @@
 use std::{path::Path, rc::Rc};
 
 use flotilla_http::{head::Head, percent::write_encoded};
+use flotilla_net::metrics::LocalCounter;
 use http::Method;
 
 use super::{NOT_FOUND, in_time, lookup};
@@ -19,7 +20,6 @@ use crate::{
             rate_limit::limit_replaced_route,
         },
     },
-    metrics::LocalCounter,
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo},

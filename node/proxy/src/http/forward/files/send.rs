@@ -6,6 +6,7 @@ use std::{
 };
 
 use flotilla_http::h1::BodyError;
+use flotilla_net::{body_io::BodyIo, metrics::LocalCounter, raw_io, runtime::pipe::PipePool};
 
 use crate::{
     file_server::FileBody,
@@ -13,9 +14,6 @@ use crate::{
         body::{BodySource, MessageWriter},
         forward::local_body::{LocalBody, poll_head, poll_some},
     },
-    metrics::LocalCounter,
-    net::{body_io::BodyIo, raw_io},
-    runtime::pipe::PipePool,
 };
 
 /// Below this, a copy costs less than the two further system calls.

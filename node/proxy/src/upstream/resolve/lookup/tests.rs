@@ -1,12 +1,7 @@
+use flotilla_net::dns::resolv_conf::{Hosts, ResolvConf, ResolverEnv};
 use flotilla_spec::Resolve;
 
-use super::{
-    super::{
-        resolv_conf::{Hosts, ResolvConf, ResolverEnv},
-        tests::NameServer,
-    },
-    *,
-};
+use super::{super::tests::NameServer, *};
 
 const NAME: &str = "web.test";
 /// A lookup that ends within this time has not waited for the timeout of [`system_config`].
