@@ -13,7 +13,7 @@ use crate::security::{PREFIX, secret_files::StagingDir};
 pub fn explain(app: &AppSpec, request: &Request) -> Result<Explanation, ExplainError> {
     let (config, _secrets) =
         resolve_offline(app, &Vec::from_iter(app.listen.iter().map(|listen| listen.port)));
-    let mut explanation = config.explain(request)?;
+    let mut explanation = flotilla_proxy::explain::explain(&config, request)?;
     // The proxy may append a route for all other requests, which the spec does not have.
     explanation.route = explanation.route.filter(|route| route.index < app.route.len());
     Ok(explanation)

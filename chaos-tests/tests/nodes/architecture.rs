@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -23,6 +23,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("flotilla-oidc", &[]),
     ("flotilla-net", &["flotilla-http", "flotilla-spec"]),
     (
+        "flotilla-rules",
+        &["flotilla-filter", "flotilla-http", "flotilla-net", "flotilla-oidc", "flotilla-spec"],
+    ),
+    (
         "flotilla-proxy",
         &[
             "flotilla-bundle",
@@ -31,6 +35,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
             "flotilla-oidc",
             "flotilla-spec",
             "flotilla-net",
+            "flotilla-rules",
         ],
     ),
     ("flotilla-raft-store", &["flotilla-spec"]),
@@ -187,6 +192,7 @@ fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
         "node/discovery",
         "node/net",
         "node/proxy",
+        "node/rules",
         "cli",
         "chaos-tests",
     ]
@@ -259,8 +265,19 @@ fn no_worker_and_no_thread_of_raft_makes_a_blocking_call() {
     let node = root().join("node");
     let mut listed: BTreeSet<_> =
         FILES_THAT_BLOCK.iter().flat_map(|(_, files)| files.split_whitespace()).collect();
-    let crates =
-        ["", "certificates", "controllers", "core", "discovery", "filter", "http", "net", "oidc", "proxy"];
+    let crates = [
+        "",
+        "certificates",
+        "controllers",
+        "core",
+        "discovery",
+        "filter",
+        "http",
+        "net",
+        "oidc",
+        "proxy",
+        "rules",
+    ];
     let mut unlisted = Vec::new();
     for (path, text) in crates.iter().flat_map(|name| sources(&node.join(name).join("src"))) {
         let file = path.strip_prefix(&node).unwrap().with_extension("").display().to_string();

@@ -27,8 +27,8 @@ fn the_node_is_layered() {
 
 #[test]
 fn the_proxy_is_layered() {
-    let layers = "domains model query limit app_group bans cache suspension \
-        worker_services tls quic acme_challenge access_log upstream file_server auth rules generation port worker tcp udp http \
+    let layers = "limit app_group bans cache suspension \
+        worker_services tls quic acme_challenge access_log upstream file_server auth policy phases generation port worker tcp udp http \
         accept event_loop control proxy hot_restart traffic_shift explain file_validation";
     let net = "concern protocol secret config_files certificate runtime metrics address happy_eyeballs ip_rules port_key proxy_protocol \
         raw_io socket batch stream body_io close datagrams dns";

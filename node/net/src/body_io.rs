@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_http::h2::mux::Mux;
+use flotilla_http::h2::{mux::Mux, stream::ServerStream};
 use rustix::fd::AsFd;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -141,6 +141,33 @@ impl BodyIo for Stream {
     #[inline]
     fn watch_disconnect(&self) -> Option<Disconnected> {
         watch_for_reset(self.tcp())
+    }
+}
+
+impl BodyIo for ServerStream {
+    #[inline]
+    fn is_framed(&self) -> bool {
+        true
+    }
+
+    #[inline]
+    fn poll_send_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        end: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        ServerStream::poll_send_frame(self, cx, bytes, end)
+    }
+
+    #[inline]
+    fn take_trailers(&mut self, out: &mut Vec<u8>) {
+        ServerStream::take_trailers(self, out);
+    }
+
+    #[inline]
+    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ServerStream::poll_peer_closed(self, cx)
     }
 }
 

@@ -2,19 +2,17 @@
 
 use std::{path::Path, sync::Arc};
 
-use flotilla_http::head::{KnownHeader, header_kind};
+use flotilla_rules::model::{AccessSettings, Dependency, KeyServer};
 use flotilla_spec::{Access, ForwardAuth, Jwt};
 use tokio_util::task::TaskTracker;
 
 use crate::{
     app_group::Membership,
-    model::{AccessSettings, Dependency, KeyServer},
     upstream::{Resolution, TargetStatus},
 };
 
 pub(crate) mod api_key;
 pub(crate) mod basic;
-mod claims;
 mod http_client;
 pub(crate) mod jwks;
 pub(crate) mod jwt;
@@ -26,7 +24,7 @@ pub use sign::{Sign, Signers, UnsignedRequest};
 
 pub(crate) use api_key::validate_api_keys;
 pub(crate) use basic::validate_passwords;
-pub(crate) use claims::Claims;
+pub(crate) use flotilla_rules::claims::Claims;
 pub(crate) use jwks::validate_key_set;
 pub(crate) use oidc::{LoginHeader, LoginRule, Logins, PathPrefixes, load_client_secret};
 
@@ -203,13 +201,4 @@ pub(crate) fn unix_time() -> f64 {
     #[allow(clippy::disallowed_methods, reason = "tokens expire at a wall-clock time")]
     let now = std::time::SystemTime::now();
     now.duration_since(std::time::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
-}
-
-/// Whether an authorization service or a login may set a request header: any but those that the proxy manages itself.
-pub(crate) fn may_be_copied(name: &str) -> bool {
-    let is_own = |own: &&str| name.eq_ignore_ascii_case(&format!("x-forwarded-{own}"));
-    let kind = header_kind(name.as_bytes());
-    http::HeaderName::from_bytes(name.as_bytes()).is_ok()
-        && (kind == KnownHeader::Other
-            || kind == KnownHeader::XForwarded && !["for", "host", "port", "proto"].iter().any(is_own))
 }

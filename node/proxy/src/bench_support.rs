@@ -9,21 +9,19 @@ use std::{
 
 use flotilla_http::{h1::Framing, head::Head};
 use flotilla_net::metrics::{AppMetrics, Registry, TargetMetrics};
+use flotilla_rules::{
+    headers::{self, ClientInfo, RequestOptions, ResponseOptions},
+    model::{PoolSettings, RouteSettings},
+    route::{PathForm, RouteRequest, Router},
+};
 use flotilla_spec::UpstreamProtocol;
 use http::Method;
 
-use crate::{
-    model::{PoolSettings, RouteSettings},
-    rules::{
-        headers::{self, ClientInfo, RequestOptions, ResponseOptions},
-        route::{PathForm, RouteRequest, Router},
-    },
-    upstream::{
-        Endpoint, EndpointSet,
-        balance::{Candidates, Strategies},
-        conn::UpstreamConn,
-        conn_pool::{DialKey, EndpointSettings, LocalEndpoint},
-    },
+use crate::upstream::{
+    Endpoint, EndpointSet,
+    balance::{Candidates, Strategies},
+    conn::UpstreamConn,
+    conn_pool::{DialKey, EndpointSettings, LocalEndpoint},
 };
 
 /// A closure that runs one benchmarked step per call.

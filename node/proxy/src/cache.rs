@@ -15,10 +15,11 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_net::runtime::clock::millis;
+use flotilla_rules::model::CacheScope;
 use flotilla_spec::{Cache, template::Placeholder};
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{app_group::GroupConfig, limit::semaphore::Semaphore, model::CacheScope};
+use crate::{app_group::GroupConfig, limit::semaphore::Semaphore};
 
 pub(crate) mod backoff;
 pub(crate) mod complete_body;

@@ -15,6 +15,10 @@ use std::{
 };
 
 use flotilla_net::{certificate::store, metrics, port_key::PortKey, socket::PortSockets};
+use flotilla_rules::{
+    model::{AppSettings, NamesPolicy, PortSettings, Protocol, TransportProtocol},
+    virtual_hosts::{HostClaim, HostClaims, SharedSettings},
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -32,17 +36,12 @@ use crate::{
         admission::{ConnectionLimit, SourceCounts},
         shared::SharedLimits,
     },
-    model::{AppSettings, NamesPolicy, PortSettings, Protocol, TransportProtocol},
+    policy::{Policies, PolicyState, access::AccessRules},
     port::{
         ListenerState, PortBinding,
         ownership::{Claim, Claimant, Claims},
     },
     quic::socket::DatagramRouter,
-    rules::{
-        access::AccessRules,
-        policy::{Policies, PolicyState},
-        virtual_hosts::{HostClaim, HostClaims, SharedSettings},
-    },
     tls::{Tls, upstream::UpstreamTransport},
     upstream::{TargetOverrides, concurrency_limit::ConcurrencyLimits, pool::RunningPool},
 };
@@ -427,7 +426,7 @@ impl ControlState {
             &app.policy_state,
             Some(&auth_context),
             &self.shared_limits,
-            crate::rules::policy::has_cache(config).then(|| compiler.caches.of_app(&config.app)),
+            crate::policy::has_cache(config).then(|| compiler.caches.of_app(&config.app)),
         )
         .map_err(PrepareError::Invalid)?;
         app.policy_state = policy_state;

@@ -20,6 +20,7 @@ use flotilla_net::{
     runtime::{clock::TICK, heavy, task::catch_panic, time_slice},
     socket::PortSockets,
 };
+use flotilla_rules::model::ProxyConfig;
 use tokio::{
     runtime::{Builder, LocalOptions, LocalRuntime, RuntimeMetrics},
     sync::{mpsc, oneshot},
@@ -30,7 +31,6 @@ use tokio::{
 use crate::{
     accept::listener::{Listeners, OpenPort},
     http::worker::HttpWorker,
-    model::ProxyConfig,
     port::ListenerState,
     upstream::pool::RunningPool,
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared, handoff::Handoff},

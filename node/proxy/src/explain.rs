@@ -15,29 +15,28 @@ use flotilla_http::{
 };
 use flotilla_net::{ip_rules::Networks, metrics::LocalCounter};
 use flotilla_oidc::Endpoint;
+use flotilla_rules::{
+    connection_info::TlsSession,
+    cors,
+    direct_response::{HttpsRedirect, LocalResponse},
+    error::ProxyError,
+    error_page,
+    fixed_response::FixedResponse,
+    headers::{self, ClientInfo, RequestOptions, is_grpc, max_head_bytes},
+    model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
+    rewrite::TemplateInput,
+    route::{DEFAULT_POOL, PathForm, RouteRequest, Router, Split},
+    virtual_hosts::{HostClaim, HostClaims, PathError},
+};
 use flotilla_spec::{HashOn, Match, Route, TlsVersion};
 use http::Uri;
 
 use crate::{
     auth::PathPrefixes,
     file_server::FilePath,
-    model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
+    phases::{self, RouteAction, RouteMatch, Rules},
+    policy::{Policies, PolicyState, access::AccessRules},
     port::{HostRouter, PortBinding},
-    rules::{
-        access::AccessRules,
-        connection_info::TlsSession,
-        cors,
-        direct_response::{HttpsRedirect, LocalResponse},
-        error::ProxyError,
-        error_page,
-        fixed_response::FixedResponse,
-        headers::{self, ClientInfo, RequestOptions, is_grpc, max_head_bytes},
-        phases::{self, RouteAction, RouteMatch, Rules},
-        policy::{Policies, PolicyState},
-        rewrite::TemplateInput,
-        route::{DEFAULT_POOL, PathForm, RouteRequest, Router, Split},
-        virtual_hosts::{HostClaim, HostClaims, PathError},
-    },
 };
 
 mod session;
@@ -136,11 +135,9 @@ struct Simulation<'a> {
     skipped: Vec<SkippedRoute>,
 }
 
-impl App {
-    /// Simulates a request, and returns the routing decisions that the proxy would make.
-    pub fn explain(&self, request: &Request) -> Result<Explanation, ExplainError> {
-        simulate(&AppSettings::new(self.clone()), request)
-    }
+/// Simulates a request, and returns the routing decisions that the proxy would make.
+pub fn explain(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
+    simulate(&AppSettings::new(app.clone()), request)
 }
 
 fn simulate(config: &AppSettings, request: &Request) -> Result<Explanation, ExplainError> {

@@ -1,19 +1,23 @@
 //! The file server: finds the file for a request, and describes it as a response. `http::forward::files` sends it.
 
 use std::{
-    fmt, io,
+    collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use flotilla_bundle::{Slot, Store};
+use flotilla_rules::{
+    model::FileSource,
+    route::{FileRule, Router},
+};
 use flotilla_spec::{ContentCoding, Files};
 use regex::bytes::Regex;
 
-use crate::model::{FileSource, FilesSettings};
-
 mod body;
 mod disk;
+pub(crate) mod lending;
 mod listing;
 mod media_type;
 mod path;
@@ -30,6 +34,9 @@ pub(crate) use path::FilePath;
 use root::Root;
 use tree::{Content, Directory, Node, Tree};
 pub(crate) use watch::RootWatch;
+
+/// The sites of an app, by the index of their route.
+pub(crate) struct Sites(BTreeMap<usize, Arc<Site>>);
 
 /// The `files` of one route.
 pub(crate) struct Site {
@@ -74,17 +81,28 @@ pub(crate) struct Representation {
     coding: Option<ContentCoding>,
 }
 
+impl Sites {
+    pub(crate) fn of(router: &Router) -> Sites {
+        Sites(router.file_rules().map(|(route, rule)| (route, Arc::new(Site::new(rule)))).collect())
+    }
+
+    pub(crate) fn get(&self, route: usize) -> Option<&Arc<Site>> {
+        self.0.get(&route)
+    }
+}
+
 impl Site {
-    pub(crate) fn new(settings: &FilesSettings, hashed: Vec<Regex>) -> Site {
-        let (source, directory) = match &settings.source {
+    fn new(rule: &FileRule) -> Site {
+        let (source, directory) = match &rule.source {
             FileSource::Root { path, allowed_by } => {
                 (Source::Root(Root::new(path, allowed_by.clone())), path.as_ref())
             }
-            FileSource::Bundle { directory, id } => {
-                (Source::Bundle { slot: Store::at(directory).slot(*id), hashed }, directory.as_path())
-            }
+            FileSource::Bundle { directory, id } => (
+                Source::Bundle { slot: Store::at(directory).slot(*id), hashed: rule.hashed.clone() },
+                directory.as_path(),
+            ),
         };
-        Site { spec: settings.spec.clone(), source, disk: Disk::of(directory) }
+        Site { spec: rule.spec.clone(), source, disk: Disk::of(directory) }
     }
 
     /// Never blocks: whatever the kernel has not cached is looked up on another thread.
@@ -204,12 +222,6 @@ fn borrow(access: Access, path: &FilePath, lookup: &Lookup) -> io::Result<Option
         }
     }
     result
-}
-
-impl fmt::Debug for Site {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.spec.fmt(f)
-    }
 }
 
 fn open_file(tree: &Tree, path: &Path, lookup: &Lookup) -> io::Result<Option<Representation>> {

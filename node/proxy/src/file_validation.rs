@@ -3,4 +3,7 @@
 pub(crate) mod public_keys;
 pub(crate) mod validate;
 
-pub use self::validate::validate_certificate;
+pub use self::{
+    public_keys::public_keys,
+    validate::{validate_certificate, validate_file},
+};

@@ -19,11 +19,11 @@ use flotilla_net::{
         task::box_cold,
     },
 };
+use flotilla_rules::headers::ClientInfo;
 
 use self::worker::HttpWorker;
 use crate::{
     access_log::Reason,
-    rules::headers::ClientInfo,
     tcp::relay,
     upstream::conn::UpstreamIo,
     worker::{generation::WorkerConfig, port::ListenerRef, shared_connection::ConnectionGuard},

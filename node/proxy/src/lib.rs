@@ -15,10 +15,6 @@
 extern crate flotilla_panics as tokio;
 
 // The layers, from the bottom up. `docs/architecture.md` describes them.
-
-pub mod domains;
-pub mod model;
-
 mod app_group;
 mod bans;
 mod cache;
@@ -28,7 +24,6 @@ mod worker_services;
 
 pub mod access_log;
 mod acme_challenge;
-mod query;
 mod quic;
 mod tls;
 pub mod upstream;
@@ -36,7 +31,8 @@ pub mod upstream;
 mod file_server;
 
 mod auth;
-mod rules;
+mod phases;
+mod policy;
 
 mod generation;
 
@@ -72,6 +68,7 @@ pub use control::{
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
 };
 pub use flotilla_net::{address::Address, certificate, config_files, metrics};
+pub use flotilla_rules::{domains, error::Maintenance, model};
 pub use limit::{rate_limit::counted_address, shared as shared_limits};
 pub use model::{App, Dependency, NodeSettings, ProxyConfig};
 
@@ -81,6 +78,7 @@ pub use auth::{Sign, Signers, UnsignedRequest};
 pub use bans::{AutomaticBan, BanKey, Bans};
 pub use cache::{Caches, PURGE_LEASE, Purge, UrlPattern};
 pub use control::handoff::ClientPolicies;
+pub use file_server::lending::{Lender, Lenders, LendingVersion};
 pub use flotilla_net::{
     proxy_protocol::{ProxyHeaderLength, proxy_header_length},
     socket::default_close_horizon,
@@ -92,9 +90,8 @@ pub use generation::{
 pub use hot_restart::InheritedPort;
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
-pub use rules::lending::{Lender, Lenders, LendingVersion};
 
-pub use suspension::{Activity, Maintenance, Pause, Suspension};
+pub use suspension::{Activity, Pause, Suspension};
 pub use tls::{
     client_auth::ClientPolicy,
     tickets::{TicketKey, TicketKeys},

@@ -18,20 +18,20 @@ use std::{
 use arc_swap::ArcSwapOption;
 use flotilla_http::head::Head;
 use flotilla_net::{port_key::PortKey, runtime::client::AppId};
+use flotilla_rules::{
+    headers,
+    heavy_hitters::HeavyHitters,
+    ip_host,
+    model::TransportProtocol,
+    split::{self, SplitKey},
+    virtual_hosts::PathError,
+};
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
     generation::state::{ActiveConfig, TrafficSplit},
     limit::{admission::ConnectionLimit, lock},
-    model::TransportProtocol,
     quic::socket::DatagramRouter,
-    rules::{
-        headers,
-        heavy_hitters::HeavyHitters,
-        ip_host,
-        split::{self, SplitKey},
-        virtual_hosts::PathError,
-    },
 };
 
 mod host_router;

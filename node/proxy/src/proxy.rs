@@ -24,6 +24,7 @@ use flotilla_net::{
     socket::{default_close_horizon, owner},
 };
 use flotilla_oidc::SessionStore;
+use flotilla_rules::model::{App, NamesPolicy, Protocol, ProxyConfig, TransportProtocol};
 use tokio::{
     runtime::{Handle, RuntimeMetrics},
     sync::{Notify, mpsc, oneshot, watch},
@@ -45,7 +46,6 @@ use crate::{
     event_loop::{self, WorkerCommand},
     generation::{filters::Filters, layers::Layers, stats::GenerationStats},
     limit::admission::Admission,
-    model::{App, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     port::ownership::{Claim, Claimant},
     tls::tickets::{TicketKeyStore, TicketKeys},
     upstream::{
@@ -365,7 +365,7 @@ impl Proxy {
     pub fn purge_cache(&self, app: &str, mut purge: Purge) {
         for url in purge.urls.iter_mut().chain(&mut purge.prefixes) {
             let [path, query] = url.path_and_query();
-            url.path = crate::cache::key::canonical([&crate::rules::path::normalize(path), query]).concat();
+            url.path = crate::cache::key::canonical([&flotilla_rules::path::normalize(path), query]).concat();
         }
         self.0.caches.purge(app, purge);
     }
@@ -460,7 +460,7 @@ impl Proxy {
     }
 
     /// Replaces the versions in whose bundles an app looks for a hashed asset that it lacks.
-    pub fn set_lenders(&self, lenders: crate::rules::lending::Lenders) {
+    pub fn set_lenders(&self, lenders: crate::file_server::lending::Lenders) {
         self.0.shared.lenders.store(Arc::new(lenders));
     }
 
@@ -508,7 +508,7 @@ impl Proxy {
         self.0.state().set_claims(claims);
     }
 
-    pub fn domains(&self) -> crate::domains::Domains {
+    pub fn domains(&self) -> flotilla_rules::domains::Domains {
         self.0.state().claims.published.load().domains.clone()
     }
 

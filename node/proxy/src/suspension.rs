@@ -4,11 +4,11 @@
 //! so they use the upstream targets that it has at that time. An app in maintenance mode rejects new requests and
 //! sessions. Neither queued nor rejected requests count in the statistics of a generation.
 
-use std::{cell::RefCell, collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc};
 
 use arc_swap::{ArcSwap, Cache};
 use flotilla_net::{ip_rules::Networks, metrics::AppMetrics};
-use ipnet::IpNet;
+use flotilla_rules::error::Maintenance;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -32,18 +32,6 @@ pub struct Pause {
     /// Maximum number of requests and TCP sessions that are queued while the app is paused; further ones get a 503 or a
     /// reset. 0 = no limit.
     pub queue_max: usize,
-}
-
-/// The settings of an app's maintenance mode, in which the proxy responds to the app's requests with 503 and rejects
-/// its new TCP and UDP sessions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Maintenance {
-    /// The client networks that are served as usual while the app is in maintenance.
-    pub allow: Vec<IpNet>,
-    /// The body of the maintenance response, unless the app has an error page for 503; empty = a default text.
-    pub message: String,
-    /// The `Retry-After` header of the response that an app sends in maintenance mode; zero omits the header.
-    pub retry_after: Duration,
 }
 
 /// The numbers of an app's requests and sessions that are in flight.

@@ -36,6 +36,7 @@ use flotilla_net::{
     },
     stream::Stream,
 };
+use flotilla_rules::{hash_key, model::ProxyVersion, route::RouteRequest};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -43,13 +44,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     access_log::{AttemptLog, Reason},
     limit::memory::Backlog,
-    model::ProxyVersion,
-    rules::route::RouteRequest,
     upstream::{
         conn::UpstreamGuard,
         conn_pool::InFlight,
         connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess, QueueError},
-        hash_key,
         pool::{EndpointView, PickError},
     },
     worker::{

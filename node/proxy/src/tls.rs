@@ -27,21 +27,18 @@ use flotilla_net::{
     metrics,
     secret::Secret,
 };
+use flotilla_rules::model::{CertificateSource, TlsSettings};
 use flotilla_spec::{ClientAuth, TlsVersion, tls_algorithms::Algorithms};
 use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
 use sha2::{Digest as _, Sha256};
 
-use crate::{
-    limit::lock,
-    model::{CertificateSource, TlsSettings},
-};
+use crate::limit::lock;
 
 pub(crate) mod client_auth;
 mod client_verifier;
 pub(crate) mod error;
 pub(crate) mod failure;
 mod files;
-pub(crate) mod identity;
 mod load;
 mod no_verification;
 mod resolver;

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_rules::model::App;
+
 use crate::{
     control::{PrepareError, UnknownGeneration},
-    model::App,
     proxy::Proxy,
     upstream::{Resolution, TargetStatus},
 };

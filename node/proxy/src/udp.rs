@@ -38,6 +38,7 @@ use flotilla_net::{
     },
     socket::{PortSockets, self_connect::reject_self_connect},
 };
+use flotilla_rules::hash_key;
 use futures_util::FutureExt as _;
 use mio::{Events, Token};
 use slab::Slab;
@@ -49,7 +50,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    upstream::{connect::Attempts, hash_key, pool::PickError},
+    upstream::{connect::Attempts, pool::PickError},
     worker::{
         Worker, admit, connection_info,
         generation::WorkerConfig,

@@ -16,6 +16,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_net::address::Address;
+use flotilla_rules::model::{Dependency, PoolSettings, TransportProtocol};
 use flotilla_spec::ReplicationRole;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -24,11 +25,7 @@ use self::{
     balance::Layout, concurrency_limit::WaitQueue, endpoint_stats::EndpointStats, pool_task::PoolTask,
     select::Selection,
 };
-use crate::{
-    app_group::Membership,
-    model::{Dependency, PoolSettings, TransportProtocol},
-    tls::upstream::UpstreamTransport,
-};
+use crate::{app_group::Membership, tls::upstream::UpstreamTransport};
 
 pub mod balance;
 mod breaker;
@@ -42,7 +39,6 @@ pub(crate) mod endpoint_stats;
 pub(crate) mod ewma;
 pub(crate) mod grpc_health;
 pub(crate) mod h2;
-pub(crate) mod hash_key;
 mod health;
 mod health_check;
 mod known_healthy;
@@ -308,7 +304,7 @@ impl Endpoint {
             Some(at) => format!("{}{}", at.ip(), name.rsplit_once(':').map_or("", |(host, _)| host)),
             None => format!("{}{name}", self.address),
         };
-        hash_key::hash(text.as_bytes())
+        flotilla_rules::hash_key::hash(text.as_bytes())
     }
 
     fn key(&self) -> NamedAddress {

@@ -24,6 +24,7 @@ use flotilla_net::{
     runtime::{clock::millis, date::CachedDate, sweep::SweepList, task::EssentialTasks},
     secret::Secret,
 };
+use flotilla_rules::model::{Http2Limits, ProxyConfig};
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
@@ -42,7 +43,6 @@ use crate::{
         state::Generation,
     },
     limit::admission::Admission,
-    model::{Http2Limits, ProxyConfig},
     port::ListenerState,
     quic::endpoint::QuicShared,
     suspension::{LocalSuspensions, Suspensions},
@@ -92,7 +92,7 @@ pub(crate) struct WorkerShared {
     pub(crate) admission: Arc<Admission>,
     pub(crate) bans: Arc<Bans>,
     pub(crate) suspensions: Suspensions,
-    pub(crate) lenders: arc_swap::ArcSwap<crate::rules::lending::Lenders>,
+    pub(crate) lenders: arc_swap::ArcSwap<crate::file_server::lending::Lenders>,
     pub(crate) overload: Overload,
     pub(crate) handshake_limits: HandshakeLimits,
     /// How long an idle connection may stay open while the node stops, in milliseconds; 0 = the node is not stopping.

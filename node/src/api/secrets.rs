@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_api::v1;
-use flotilla_proxy::{App, NodeSettings, certificate};
+use flotilla_proxy::{App, NodeSettings, certificate, file_validation::validate_file};
 use flotilla_raft_store::{Change, Fleet, TrustChange};
 use flotilla_spec::{AppSpec, Certificate, secrets};
 use tonic::Status;
@@ -106,7 +106,7 @@ fn check_content(
     let settings = NodeSettings::with_secrets(staging.path());
     let mut unusable = BTreeSet::new();
     for spec in specs {
-        let entries = App::from_spec(spec, 0, &settings).validate_file(&file).map_err(|reason| {
+        let entries = validate_file(&App::from_spec(spec, 0, &settings), &file).map_err(|reason| {
             format!(
                 "app {} cannot use the new content of secret `{name}` {}",
                 spec.name,

@@ -4,7 +4,7 @@
 //! app spec could use such a file as its upstream client certificate, and the cluster port (7400) of any node as its
 //! target. Anyone who connects to the app would then act with the identity of that node or admin.
 
-use flotilla_proxy::App;
+use flotilla_proxy::{App, file_validation::public_keys};
 use flotilla_raft_store::Trust;
 
 use super::identity::digest;
@@ -12,7 +12,7 @@ use super::identity::digest;
 /// Fails if an app would use a certificate whose key identifies a node or user of the cluster. Reads the certificate
 /// files from disk.
 pub fn check_keys(trust: &Trust, app: &App) -> Result<(), String> {
-    for (file, key) in app.public_keys() {
+    for (file, key) in public_keys(app) {
         let key = digest(&key);
         if trust.node_of(&key).is_some() || trust.user_of(&key).is_some() {
             return Err(format!(

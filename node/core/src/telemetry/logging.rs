@@ -31,7 +31,7 @@ pub fn filter_for_all_crates(filter: &str) -> String {
             // A module such as `discovery` is a crate of its own.
             ["core::", "controllers::", ""].map(|part| format!(",flotilla_node_{part}{module}")).concat()
         } else if let Some(rest) = directive.strip_prefix("flotilla_proxy") {
-            format!(",flotilla_net{rest}")
+            format!(",flotilla_net{rest},flotilla_rules{rest}")
         } else {
             String::new()
         }
@@ -119,7 +119,7 @@ mod tests {
     fn a_filter_for_the_proxy_applies_in_all_of_its_crates() {
         assert_eq!(
             filter_for_all_crates("flotilla_proxy=debug,warn"),
-            "flotilla_proxy=debug,warn,flotilla_net=debug"
+            "flotilla_proxy=debug,warn,flotilla_net=debug,flotilla_rules=debug"
         );
     }
 

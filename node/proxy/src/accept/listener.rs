@@ -16,6 +16,10 @@ use std::{
 };
 
 use flotilla_net::{metrics, runtime::task::spawn_detached, socket::PortSockets};
+use flotilla_rules::{
+    headers::ClientInfo,
+    model::{Protocol, TransportProtocol},
+};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::TcpStream,
@@ -27,10 +31,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::{listener_filters, quic},
     http::{self, worker::HttpWorker},
-    model::{Protocol, TransportProtocol},
     port::ListenerState,
     quic::hot_restart::OldProcesses,
-    rules::headers::ClientInfo,
     tcp::{self, hold::Selection, socket::LazySocket},
     worker::{
         Worker, admit, connection_info,

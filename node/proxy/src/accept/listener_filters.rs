@@ -19,11 +19,11 @@ use flotilla_net::{
     runtime::clock::Timer,
     stream::Stream,
 };
+use flotilla_rules::model::Protocol;
 
 use crate::{
     http::{self, worker::HttpWorker},
     limit::admission::ConnectionPermit,
-    model::Protocol,
     tcp::{self, Preamble, hold::Selection, socket::LazySocket},
     worker::{
         Worker,

@@ -21,6 +21,7 @@ use flotilla_net::{
     close::CloseReason,
     runtime::{clock::Expiry, task::spawn_detached},
 };
+use flotilla_rules::connection_info::TlsSession;
 use flotilla_spec::TlsVersion;
 use quinn::{
     Connecting, Connection, ConnectionError, EndpointConfig, Incoming, crypto::rustls::HandshakeData,
@@ -42,7 +43,6 @@ use crate::{
         socket::{DatagramRouter, LocalRuntime, WorkerSocket},
         windows::StreamWindow,
     },
-    rules::connection_info::TlsSession,
     tls::{
         Tls,
         failure::{FailureReason, HandshakeFailure},

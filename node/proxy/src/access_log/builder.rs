@@ -14,6 +14,10 @@ use flotilla_http::{
     head::{Head, KnownHeader},
     pool::{ObjectPool, Recycle, take_cleared},
 };
+use flotilla_rules::{
+    model::{PoolSettings, Protocol},
+    query,
+};
 use flotilla_spec::TlsVersion;
 use tokio::time::Instant;
 
@@ -23,11 +27,7 @@ use super::{
     template::TemplateValues,
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
-use crate::{
-    model::{PoolSettings, Protocol},
-    query,
-    worker_services::Services,
-};
+use crate::worker_services::Services;
 
 /// Text size in bytes at which a batch of access log records is submitted to the writer thread without waiting for the
 /// next clock tick.

@@ -10,13 +10,13 @@ use std::{
 
 use flotilla_http::byte_set::ByteSet;
 use flotilla_net::address::Address;
+use flotilla_rules::model::LogSettings;
 use flotilla_spec::{
     LogField, LogFormat,
     template::{Interval, LogPart, Unit},
 };
 
 use super::{Kind, Record, record::micros};
-use crate::model::LogSettings;
 
 /// The bytes that need no escaping in any access log format.
 static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");

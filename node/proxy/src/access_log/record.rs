@@ -8,13 +8,16 @@ use std::{
 };
 
 use flotilla_net::{address::Address, close::CloseReason, runtime::clock::Timer};
+use flotilla_rules::{
+    error::ProxyError,
+    model::{AppSettings, LogSettings, LogTo},
+};
 use flotilla_spec::{
     LogField, LogFormat, TlsVersion,
     template::{self, LogPart, Placeholder},
 };
 
 use super::{template::TemplateValues, trace::Span};
-use crate::model::{AppSettings, LogSettings, LogTo};
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {
@@ -96,6 +99,35 @@ reasons! {
 }
 
 impl Reason {
+    /// Returns the reason that the access log records for a request that ended with `error`.
+    pub(crate) fn of_error(error: &ProxyError) -> Reason {
+        match error {
+            ProxyError::BadRequest(_) | ProxyError::MalformedBody => Reason::BadRequest,
+            ProxyError::BodyTooLarge => Reason::TooLarge,
+            ProxyError::NoRoute => Reason::NoRoute,
+            ProxyError::NoTarget => Reason::NoTarget,
+            ProxyError::ConcurrencyLimited | ProxyError::Overloaded => Reason::Busy,
+            ProxyError::RateLimited(_) => Reason::RateLimited,
+            ProxyError::AddressDenied => Reason::Denied,
+            ProxyError::Banned => Reason::Banned,
+            ProxyError::Maintenance(_) => Reason::Maintenance,
+            ProxyError::Paused => Reason::Paused,
+            ProxyError::Unreachable => Reason::Unreachable,
+            ProxyError::ConnectTimeout => Reason::ConnectTimeout,
+            ProxyError::UpstreamRefused => Reason::TargetRefused,
+            ProxyError::LoopDetected => Reason::Circle,
+            ProxyError::Upstream(_) => Reason::TargetFailed,
+            ProxyError::ResponseTimeout => Reason::TargetTimeout,
+            ProxyError::UploadTimeout => Reason::ClientTimeout,
+            ProxyError::ClientDisconnected => Reason::ClientGone,
+            ProxyError::Aborted => Reason::Cut,
+            ProxyError::LayerFailed => Reason::LayerFailed,
+            ProxyError::FilterFailed | ProxyError::FilterTimeout => Reason::FilterFailed,
+            ProxyError::AuthUnavailable => Reason::Unverified,
+            ProxyError::LocalResponse(_) | ProxyError::Closed(_) | ProxyError::Files(..) => Reason::Answered,
+        }
+    }
+
     /// Returns the close reason to write to the access log for a session: `Banned` if the session's `timer` records
     /// that a client ban aborted it, and otherwise `close_reason`.
     pub(crate) fn of_session(close_reason: CloseReason, timer: &Timer) -> Reason {

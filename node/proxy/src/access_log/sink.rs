@@ -12,6 +12,7 @@ use std::{
 };
 
 use flotilla_net::{config_files::disk, metrics};
+use flotilla_rules::model::{LogSettings, LogTo};
 use jiff::{Timestamp, tz::TimeZone};
 use tokio::{
     net::{UdpSocket, UnixDatagram, lookup_host},
@@ -21,10 +22,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{Record, format};
-use crate::{
-    limit::lock,
-    model::{LogSettings, LogTo},
-};
+use crate::limit::lock;
 
 mod tcp;
 

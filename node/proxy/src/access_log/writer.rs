@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
 
 use flotilla_net::metrics;
+use flotilla_rules::model::{LogSettings, LogTo};
 use tokio::{
     runtime::Builder,
     sync::mpsc,
@@ -16,7 +17,6 @@ use super::{
     AccessLog, Batch, WriterMessage, format,
     sink::{self, Lines},
 };
-use crate::model::{LogSettings, LogTo};
 
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,6 +15,7 @@ use flotilla_oidc::{
     jwt::KeySet,
     key_refresh::{FetchOutcome, KeyRefresh},
 };
+use flotilla_rules::model::KeyServer;
 use flotilla_spec::Jwt;
 use http::{Request, Uri, header};
 use serde_json::Value;
@@ -29,7 +30,7 @@ use super::{
     http_client::{self, RedactedUri, RootCerts},
     state::{Key, Retained, Watched},
 };
-use crate::{app_group::Membership, model::KeyServer, upstream::TargetStatus};
+use crate::{app_group::Membership, upstream::TargetStatus};
 
 /// Total timeout of one JWKS fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

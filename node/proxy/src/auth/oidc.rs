@@ -13,18 +13,19 @@ use flotilla_net::config_files::{
     watch::{self, DisplayPath},
 };
 use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, SessionStore, Settings, User};
+use flotilla_rules::{
+    model::{AppSettings, KeyServer, OidcClient, OidcSettings, PortSettings, RouteSettings},
+    validate,
+};
 use flotilla_spec::OidcHeaderPart;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    AuthContext, Claims, FetchStatus, http_client, may_be_copied,
+    AuthContext, Claims, FetchStatus, http_client,
     state::{Key, Retained},
 };
-use crate::{
-    model::{AppSettings, KeyServer, OidcClient, OidcSettings, PortSettings, RouteSettings},
-    upstream::TargetStatus,
-};
+use crate::upstream::TargetStatus;
 
 /// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
 pub(crate) struct Logins {
@@ -187,19 +188,8 @@ impl PathPrefixes {
 }
 
 impl LoginRule {
-    pub(crate) fn compile(
-        OidcSettings { client, require, headers }: &OidcSettings,
-    ) -> Result<LoginRule, String> {
-        let header = |(name, value): (&String, &String)| match OidcHeaderPart::parse(value) {
-            Ok(parts) if may_be_copied(name) && !value.contains(char::is_control) => {
-                Ok((name.clone(), parts))
-            }
-            Ok(_) => Err(format!("access: an OIDC login cannot set the header `{name}`")),
-            Err(placeholder) => {
-                Err(format!("access: unknown placeholder `{placeholder}` in the header `{name}`"))
-            }
-        };
-        let headers = headers.iter().map(header).collect::<Result<_, _>>()?;
+    pub(crate) fn compile(settings: &OidcSettings) -> Result<LoginRule, String> {
+        let (OidcSettings { client, require, .. }, headers) = (settings, validate::login_headers(settings)?);
         Ok(LoginRule { client_path: client.spec.path.clone(), require: require.clone(), headers })
     }
 

@@ -3,11 +3,9 @@
 use std::ops::Range;
 
 use flotilla_http::head::Head;
+use flotilla_rules::header_list::split_list;
 
-use super::{
-    directives::split_list,
-    freshness::{first_date, parse_date},
-};
+use super::freshness::{first_date, parse_date};
 
 /// The headers that describe the body, which a 304 omits (RFC 9110 §15.4.5). Others, such as those of CORS, still apply.
 /// `Content-Type` is removed later, because response rules and compression depend on it.

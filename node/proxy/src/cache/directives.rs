@@ -1,6 +1,7 @@
 //! Parses the response directives of `Cache-Control` (RFC 9111 §5.2) and `CDN-Cache-Control` (RFC 9213).
 
 use flotilla_http::head::Head;
+use flotilla_rules::header_list::{list, split_unquoted};
 
 /// The value used in place of a `delta-seconds` value, such as `max-age`, that is too large to represent (RFC 9111
 /// §1.2.2).
@@ -91,30 +92,6 @@ impl Directives {
             _ => {}
         }
     }
-}
-
-/// Returns the elements of a comma-separated header, across all its lines. A comma inside a quoted string is not a
-/// separator.
-pub(super) fn list<'a>(head: &'a Head, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-    head.get_all_named(name).flat_map(split_list)
-}
-
-pub(super) fn split_list(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    split_unquoted(line, b',')
-}
-
-/// Splits a header value at each `separator` that is not inside a quoted string. Empty parts are skipped.
-fn split_unquoted(line: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    let is_separator = move |byte: &u8| {
-        match (*byte, std::mem::take(&mut is_escaped)) {
-            (b'"', false) => is_quoted = !is_quoted,
-            (b'\\', false) => is_escaped = is_quoted,
-            (_, _) => {}
-        }
-        *byte == separator && !is_quoted
-    };
-    line.split(is_separator).map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
 }
 
 /// Parses `delta-seconds` (RFC 9111 §1.2.2).

@@ -8,11 +8,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_http::head::{Head, protected::matches_pattern};
 use flotilla_net::runtime::clock::millis;
+use flotilla_rules::header_list::{self, varies_on};
 use flotilla_spec::{Cache, StatusLifetime};
 
 use super::{
     directives::{self, Directives},
-    vary::{CredentialHeaders, varies_on},
+    vary::CredentialHeaders,
 };
 
 /// Divisor for heuristic freshness: a response without an explicit lifetime stays fresh for the time since its last
@@ -73,7 +74,7 @@ impl Credentials {
     pub(crate) fn may_be_in_query(query: &str) -> bool {
         query.split(['&', ';']).filter_map(|pair| pair.split_once('=')).any(|(name, _)| {
             Self::may_be_in(name.as_bytes())
-                || name.contains('%') && Self::may_be_in(&crate::query::name(name))
+                || name.contains('%') && Self::may_be_in(&flotilla_rules::query::name(name))
         })
     }
 }
@@ -128,7 +129,7 @@ impl RequestTraits {
         let query = if shares_cache { "" } else { request.query() };
         let has_signed_query = Credentials::may_be_in_query(query);
         let forbids_storing =
-            directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
+            header_list::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
         Self { credentials, forbids_storing, shares_cache, has_query: !query.is_empty(), has_signed_query }
     }
 
@@ -180,7 +181,7 @@ pub(crate) fn evaluate(
         return None;
     }
     let stated_age =
-        directives::list(response, b"age").next().and_then(directives::parse_seconds).unwrap_or(0);
+        header_list::list(response, b"age").next().and_then(directives::parse_seconds).unwrap_or(0);
     // Unlike in RFC 9111 §4.2.3, the target's delay is no part of the age: a short lifetime would stop shielding it as
     // soon as it becomes slow. Some servers take the `Date` when the request arrives.
     let apparent_age = (arrival.unix_seconds.saturating_sub(date) * 1000).saturating_sub(arrival.delay);
@@ -223,12 +224,12 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         // It has no body of its own, and the target decides for each request who gets the file.
         || response.get_all_named(b"x-accel-redirect").next().is_some()
         // Targets that were written for nginx rely on this to keep a response out of its cache.
-        || directives::list(response, b"x-accel-buffering").any(|value| value.eq_ignore_ascii_case(b"no"))
+        || header_list::list(response, b"x-accel-buffering").any(|value| value.eq_ignore_ascii_case(b"no"))
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
         || StatusLifetime::is_never_stored(status)
         // Long polls carry their position in the conditions, which the cache evaluates and replaces.
-        || directives::list(response, b"vary").any(|name| name == b"*" || matches_pattern(b"if-*", name))
-        || directives::list(response, b"vary").any(|name| http::HeaderName::from_bytes(name).is_err())
+        || header_list::list(response, b"vary").any(|name| name == b"*" || matches_pattern(b"if-*", name))
+        || header_list::list(response, b"vary").any(|name| http::HeaderName::from_bytes(name).is_err())
 }
 
 /// Returns the freshness lifetime that a response specifies with `s-maxage`, `max-age` or `Expires`, in seconds (RFC
@@ -254,7 +255,7 @@ fn implicit_lifetime(
     let is_cacheable_by_default =
         matches!(response.status(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501);
     if !has(response, b"cache-control")
-        && directives::list(response, b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
+        && header_list::list(response, b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
     {
         return None;
     }

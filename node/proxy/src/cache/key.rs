@@ -10,10 +10,10 @@ use flotilla_http::{
     head::{Head, KnownHeader},
     percent::decoded_bytes,
 };
+use flotilla_rules::{model::AppSettings, query};
 use flotilla_spec::{CacheKey, template::Placeholder};
 
 use super::freshness::Credentials;
-use crate::{model::AppSettings, query};
 
 /// Number of bytes at the start of a cache key that identify the app.
 const APP_BYTES: usize = size_of::<u64>();

@@ -6,17 +6,17 @@ use std::sync::{
 };
 
 use flotilla_http::head::{Head, HeaderField, KnownHeader};
+use flotilla_rules::header_list::{self, add_vary, varies_on};
 
 use super::{
     CachePolicy,
     backoff::Backoff,
     complete_body::CompleteBody,
     conditional::opaque,
-    directives,
     fill::Fill,
     freshness::{Credentials, Freshness},
     memory::Reservation,
-    vary::{Vary, add_vary, varies_on},
+    vary::Vary,
 };
 
 /// Estimated memory overhead of one cached response, in bytes: everything besides its head and body, namely its
@@ -182,7 +182,7 @@ impl CachedResponse {
         let mut head = self.head.clone();
         head.retain(|header| updates().all(|update| !update.name.eq_ignore_ascii_case(header.name)));
         updates().for_each(|header| head.add(&String::from_utf8_lossy(header.name), &[header.value]));
-        for name in directives::list(not_modified, b"vary").filter(|name| !varies_on(&self.head, name)) {
+        for name in header_list::list(not_modified, b"vary").filter(|name| !varies_on(&self.head, name)) {
             add_vary(&mut head, name);
         }
         head

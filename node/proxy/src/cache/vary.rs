@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_http::head::{Head, protected::is_same_variable, tokens};
+use flotilla_http::head::{Head, protected::is_same_variable};
+use flotilla_rules::{
+    header_list::{self, varies_on},
+    model::AccessSettings,
+};
 
-use super::{directives, freshness::Credentials};
-use crate::model::AccessSettings;
+use super::freshness::Credentials;
 
 const STANDARD_CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
 
@@ -40,7 +43,7 @@ impl Vary {
     pub(crate) fn new(response: &Head, request: &Head) -> Vary {
         // By default, nginx compresses without a `Vary`.
         let coding = response.get_all_named(b"content-encoding").map(|_| &b"accept-encoding"[..]);
-        Vary::with_names(directives::list(response, b"vary").chain(coding), request)
+        Vary::with_names(header_list::list(response, b"vary").chain(coding), request)
     }
 
     /// Returns the values that `request` has for the headers listed in this cached response's `Vary` header.
@@ -117,22 +120,6 @@ impl CredentialHeaders {
 
 fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
     normalized(sent, name) != normalized(forwarded, name)
-}
-
-/// Whether the `Vary` header of a response lists the request header `name`.
-pub(crate) fn varies_on(response: &Head, name: &[u8]) -> bool {
-    directives::list(response, b"vary").any(|listed| is_same_variable(listed, name))
-}
-
-/// Extends the `Vary` of a response, and leaves it in one line. Before version 1.23, nginx caches by the last line only.
-pub(crate) fn add_vary(response: &mut Head, names: &[u8]) {
-    let mut line = Vec::new();
-    for name in response.get_all_named(b"vary").flat_map(tokens) {
-        line.extend_from_slice(name);
-        line.extend_from_slice(b", ");
-    }
-    response.remove_named(b"vary");
-    response.add("Vary", &[line.as_slice(), names]);
 }
 
 /// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are

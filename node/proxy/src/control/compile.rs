@@ -7,13 +7,19 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use flotilla_rules::{
+    model::{App, AppSettings, NamesPolicy, PoolSettings, PortSettings, Protocol, TransportProtocol},
+    route::{DEFAULT_POOL, Router},
+    validate,
+    virtual_hosts::HostClaims,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{PrepareError, preflight::preflight};
 use crate::{
     app_group::Membership,
     auth::{OnChange, Signers},
-    file_server::RootWatch,
+    file_server::{RootWatch, Sites},
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -22,14 +28,7 @@ use crate::{
         stats::SharedStats,
     },
     limit::admission::ConnectionLimit,
-    model::{App, AppSettings, NamesPolicy, PoolSettings, PortSettings, Protocol, TransportProtocol},
-    rules::{
-        access::AccessRules,
-        policy::Policies,
-        route::{DEFAULT_POOL, Router},
-        validate,
-        virtual_hosts::HostClaims,
-    },
+    policy::{Policies, access::AccessRules},
     tls::{
         tickets::{TicketKeyStore, TicketScope},
         upstream::UpstreamTransport,
@@ -107,6 +106,7 @@ pub(crate) struct AppResources {
 pub struct Compiled {
     pub(crate) config: AppSettings,
     pub(crate) router: Arc<Router>,
+    pub(crate) sites: Arc<Sites>,
     pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
 }
@@ -148,7 +148,8 @@ pub(crate) fn check(
     preflight(&config).map_err(PrepareError::Invalid)?;
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
-    Ok(Compiled { config: config.without_routes(), router, claims, filters })
+    let sites = Arc::new(Sites::of(&router));
+    Ok(Compiled { config: config.without_routes(), router, sites, claims, filters })
 }
 
 /// Builds a config generation with the unique id `uid`, and starts those of its upstream pools that no other generation
@@ -160,7 +161,7 @@ pub(crate) fn compile(
     resources: AppResources,
     compiler: &Compiler<'_>,
 ) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), String> {
-    let Compiled { config, router, claims, filters } = compiled;
+    let Compiled { config, router, sites, claims, filters } = compiled;
     let AppResources {
         connection_limit,
         membership,
@@ -205,7 +206,7 @@ pub(crate) fn compile(
         };
         compiler.tasks.spawn_on(notify, compiler.runtime);
     }
-    let roots = RootWatch::of(router.sites());
+    let roots = RootWatch::of(sites);
     for root in &roots {
         let (app, on_change) = (Arc::clone(&config.app), Arc::clone(&compiler.on_change));
         let watch = RootWatch::run(Arc::downgrade(root), move |messages| on_change(&app, messages));
@@ -222,6 +223,7 @@ pub(crate) fn compile(
         uid,
         config: config.clone().with_pools(BTreeMap::new()),
         router: Arc::clone(router),
+        sites: Arc::clone(sites),
         pools: pools.collect(),
         users: Arc::new(UserCount::new(compiler.workers)),
         stats: Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
@@ -310,6 +312,7 @@ impl Generation {
         let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolSettings::clone(&pool.config)));
         let config = self.config.clone().with_pools(pools.collect());
         let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
-        Compiled { config, router, claims, filters: Arc::clone(&self.filters) }
+        let sites = Arc::clone(&self.sites);
+        Compiled { config, router, sites, claims, filters: Arc::clone(&self.filters) }
     }
 }

@@ -10,18 +10,20 @@ use std::{
 };
 
 use flotilla_net::{certificate::select::Strictness, metrics, port_key::PortKey, socket::PortSockets};
+use flotilla_rules::{
+    model::PortSettings,
+    virtual_hosts::{HostClaim, HostClaims, SharedSettings},
+};
 use flotilla_spec::SocketOptions;
 use tokio::time::Instant;
 
 use super::Effect;
 use crate::{
     generation::state::{ActiveConfig, Generation},
-    model::PortSettings,
     port::{
         HostRouter, ListenerState, PortBinding, PortBindings,
         ownership::{Claimant, Claims},
     },
-    rules::virtual_hosts::{HostClaim, HostClaims, SharedSettings},
     tls::Tls,
 };
 

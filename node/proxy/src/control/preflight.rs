@@ -5,8 +5,7 @@
 use std::{io, path::Path};
 
 use flotilla_net::config_files::watch::{self, DisplayPath};
-
-use crate::model::{AccessFiles, AppSettings, CertificateSource};
+use flotilla_rules::model::{AccessFiles, AppSettings, CertificateSource};
 
 /// Checks that the files that an app's configuration refers to can be read without hanging. Only a read timeout is an
 /// error here. Other read errors are reported when the file is actually loaded, where the message can name the file's

@@ -12,11 +12,11 @@ use std::{
 };
 
 use flotilla_net::{port_key::PortKey, socket::PortSockets};
+use flotilla_rules::model::Protocol;
 
 use super::ControlState;
 use crate::{
     generation::state::ActiveConfig,
-    model::Protocol,
     port::{ListenerState, PortBindings},
 };
 
@@ -66,7 +66,7 @@ impl ControlState {
         protocol: Option<Protocol>,
     ) -> Result<ProbeSocket, ProbeListenerError> {
         let entry = self.entry(app, number).ok_or(super::UnknownGeneration(number))?;
-        let is_match = |candidate: &&crate::model::PortSettings| {
+        let is_match = |candidate: &&flotilla_rules::model::PortSettings| {
             port.is_none_or(|port| port == candidate.listen.port)
                 && protocol.is_none_or(|protocol| protocol == candidate.protocol)
         };

@@ -3,10 +3,11 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
+use flotilla_rules::model::TransportProtocol;
 use flotilla_spec::ProxyMode;
 
 use super::{ControlState, port_owners::PortOwner};
-use crate::{generation::stats::GenerationStats, model::TransportProtocol, upstream::TargetStatus};
+use crate::{generation::stats::GenerationStats, upstream::TargetStatus};
 
 /// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

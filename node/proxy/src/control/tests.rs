@@ -1,10 +1,10 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use flotilla_rules::model::App;
 use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
-    App,
     generation::{filters::Filters, layers::Layers},
     upstream::{balance::Strategies, pool::RunningPool},
 };
@@ -103,7 +103,7 @@ fn compiler<'a>(
         strategies,
         signers,
         ticket_keys: Arc::default(),
-        names: crate::model::NamesPolicy::default(),
+        names: flotilla_rules::model::NamesPolicy::default(),
         zone: None,
         pool_services: crate::upstream::PoolServices::new(crate::upstream::Resolver::system()),
         preconnect: Arc::new(|_: Weak<RunningPool>| ()),

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use flotilla_rules::{
+    model::{AppSettings, Protocol},
+    route::DEFAULT_POOL,
+};
 use http::Uri;
 
 use super::{ExplainError, Explanation, Outcome, PoolRequest, Request};
-use crate::{
-    model::{AppSettings, Protocol},
-    rules::{access::AccessRules, route::DEFAULT_POOL},
-};
+use crate::policy::access::AccessRules;
 
 /// Returns `None` unless the URL's scheme is `tcp` or `udp`.
 pub(super) fn simulate(config: &AppSettings, request: &Request) -> Option<Result<Explanation, ExplainError>> {

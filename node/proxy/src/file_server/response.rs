@@ -7,12 +7,10 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_rules::header_list::add_vary;
 
 use super::{FileBody, Representation, Site, media_type, tree::Content};
-use crate::cache::{
-    conditional::{Conditions, holds_preconditions},
-    vary::add_vary,
-};
+use crate::cache::conditional::{Conditions, holds_preconditions};
 
 /// Reproducible builds give every file the time 0 or 1, which tells no versions apart. A date has a year of four digits.
 const MODIFIED_SECONDS: std::ops::Range<u64> = 2..253_402_300_800;

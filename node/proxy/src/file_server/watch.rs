@@ -7,12 +7,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_rules::model::Dependency;
 
-use super::Site;
-use crate::{
-    model::Dependency,
-    upstream::{Resolution, TargetStatus},
-};
+use super::{Site, Sites};
+use crate::upstream::{Resolution, TargetStatus};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_WHILE_FAILING: Duration = Duration::from_millis(250);
@@ -24,8 +22,8 @@ pub(crate) struct RootWatch {
 
 impl RootWatch {
     /// Returns one for each distinct root and bundle.
-    pub(crate) fn of<'a>(sites: impl Iterator<Item = &'a Arc<Site>>) -> Box<[Arc<RootWatch>]> {
-        let distinct = BTreeMap::from_iter(sites.map(|site| (site.name(), Arc::clone(site))));
+    pub(crate) fn of(sites: &Sites) -> Box<[Arc<RootWatch>]> {
+        let distinct = BTreeMap::from_iter(sites.0.values().map(|site| (site.name(), Arc::clone(site))));
         let watch = |site| RootWatch { site, state: Arc::new(Resolution::Pending).into() };
         distinct.into_values().map(watch).map(Arc::new).collect()
     }

@@ -4,18 +4,14 @@
 use std::path::Path;
 
 use flotilla_net::certificate::{chain, pem::Pem};
+use flotilla_rules::model::{App, CertificateSource};
 
-use crate::model::{App, CertificateSource};
-
-impl App {
-    /// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that the app refers to by path,
-    /// each with its file. Unreadable files are skipped: preparing the app reports them.
-    pub fn public_keys(&self) -> Vec<(&Path, Vec<u8>)> {
-        let served = self.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
-        let presented =
-            self.pools.values().flat_map(|pool| pool.tls_settings()).flat_map(|tls| &tls.identity);
-        keys_in(served.chain(presented).collect())
-    }
+/// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that the app refers to by path,
+/// each with its file. Unreadable files are skipped: preparing the app reports them.
+pub fn public_keys(app: &App) -> Vec<(&Path, Vec<u8>)> {
+    let served = app.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
+    let presented = app.pools.values().flat_map(|pool| pool.tls_settings()).flat_map(|tls| &tls.identity);
+    keys_in(served.chain(presented).collect())
 }
 
 fn keys_in(mut sources: Vec<&CertificateSource>) -> Vec<(&Path, Vec<u8>)> {

@@ -7,38 +7,38 @@ use flotilla_net::{
     certificate::{chain, pem::Pem},
     config_files::SecretValue,
 };
+use flotilla_rules::model::{
+    AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings,
+};
 
 use crate::{
     auth,
-    model::{AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings},
     tls::{client_auth, upstream::server_cas},
 };
 
-impl App {
-    /// Checks that the app can load `file` for each purpose for which it names it, such as a certificate, a key or a CA
-    /// bundle. Returns the entries of the file that are unusable and admit nobody.
-    ///
-    /// A certificate and its key are checked against each other if both are in the same directory. The same holds for a
-    /// client CA and its revocation lists. No other file is read, so the result does not depend on the machine that runs
-    /// the check.
-    ///
-    /// # Errors
-    ///
-    /// The error names the file's purpose and the problem. It contains no key or password.
-    pub fn validate_file(&self, file: &Path) -> Result<Vec<String>, String> {
-        let (config, mut routes) = (AppSettings::new(self.clone()), self.routes.clone());
-        let unusable = validate_tables(&config, file)?;
-        let edits = config.access_configs().map(|access| &access.forward_headers);
-        let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
-        let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));
-        let of_routes = routes.iter_mut().flat_map(RouteSettings::values_mut).map(|value| &*value);
-        let of_checks = config.pools.values().flat_map(|pool| pool.check.secret_values());
-        let mut values = of_routes.chain(headers.map(|(_, value)| value)).chain(of_checks);
-        if let Some(value) = values.find(|value| Path::new(value) == file) {
-            SecretValue::resolve(value).map_err(|error| format!("as a header value: {error}"))?;
-        }
-        Ok(unusable)
+/// Checks that the app can load `file` for each purpose for which it names it, such as a certificate, a key or a CA
+/// bundle. Returns the entries of the file that are unusable and admit nobody.
+///
+/// A certificate and its key are checked against each other if both are in the same directory. The same holds for a
+/// client CA and its revocation lists. No other file is read, so the result does not depend on the machine that runs
+/// the check.
+///
+/// # Errors
+///
+/// The error names the file's purpose and the problem. It contains no key or password.
+pub fn validate_file(app: &App, file: &Path) -> Result<Vec<String>, String> {
+    let (config, mut routes) = (AppSettings::new(app.clone()), app.routes.clone());
+    let unusable = validate_tables(&config, file)?;
+    let edits = config.access_configs().map(|access| &access.forward_headers);
+    let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
+    let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));
+    let of_routes = routes.iter_mut().flat_map(RouteSettings::values_mut).map(|value| &*value);
+    let of_checks = config.pools.values().flat_map(|pool| pool.check.secret_values());
+    let mut values = of_routes.chain(headers.map(|(_, value)| value)).chain(of_checks);
+    if let Some(value) = values.find(|value| Path::new(value) == file) {
+        SecretValue::resolve(value).map_err(|error| format!("as a header value: {error}"))?;
     }
+    Ok(unusable)
 }
 
 fn validate_tables(config: &AppSettings, file: &Path) -> Result<Vec<String>, String> {

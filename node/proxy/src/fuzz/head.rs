@@ -4,9 +4,8 @@ use flotilla_http::{
     h1::Framing,
     head::{HEADER_COUNT_MAX, Head, builder::HeadBuilder},
 };
+use flotilla_rules::headers::{self, BadRequest, ClientInfo, RequestOptions, ResponseOptions};
 use http::Method;
-
-use crate::rules::headers::{self, BadRequest, ClientInfo, RequestOptions, ResponseOptions};
 
 const MAX: usize = 64 * 1024;
 
@@ -99,7 +98,7 @@ fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     let kept = received.fields.iter().filter(|(name, value)| {
         let is_named = named.contains(name) && *name != b"host" && *name != b"content-length";
         let is_login =
-            *name == b"proxy-authorization" && crate::rules::connection_auth::is_connection_based(value);
+            *name == b"proxy-authorization" && flotilla_rules::connection_auth::is_connection_based(value);
         !is_named && (is_forwarded(name) || is_login) && (*name != b"expect" || body != Framing::Length(0))
     });
     let kept = kept.cloned().map(|(name, value)| match &host {

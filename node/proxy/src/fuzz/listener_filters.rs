@@ -3,12 +3,10 @@
 use std::net::SocketAddr;
 
 use flotilla_net::proxy_protocol::{ParseOutcome, Tlvs, V2_BYTES_MAX, parse, write};
+use flotilla_rules::model::ProxyVersion;
 use rustls::server::Acceptor;
 
-use crate::{
-    accept::client_hello::{HELLO_BYTES_MAX, PeekResult, peek},
-    model::ProxyVersion,
-};
+use crate::accept::client_hello::{HELLO_BYTES_MAX, PeekResult, peek};
 
 /// Fuzz target for the PROXY protocol parser: checks that every truncation of a valid header parses as incomplete, and
 /// that its addresses are unchanged after it is written and parsed again.

@@ -3,17 +3,15 @@
 use std::{path::Component, sync::LazyLock};
 
 use flotilla_http::head::Head;
+use flotilla_rules::{
+    model::{PathMatch, RouteSettings},
+    path::{self, OriginalPath},
+    rewrite::Rewrite,
+    route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},
+};
 use http::Method;
 
-use crate::{
-    file_server::FilePath,
-    model::{PathMatch, RouteSettings},
-    rules::{
-        path::{self, OriginalPath},
-        rewrite::Rewrite,
-        route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},
-    },
-};
+use crate::file_server::FilePath;
 
 /// The router for request path fuzzing. Its only route sends `/admin` to a separate pool.
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {

@@ -1,18 +1,16 @@
 //! Fuzz targets for compiled routes and their rule expressions.
 
 use flotilla_http::head::Head;
+use flotilla_rules::{
+    headers::host_of,
+    model::{FieldMatch, PathMatch, RouteSettings},
+    route::{PathForm, RouteRequest, Router},
+};
 use flotilla_spec::ValueMatch;
 use http::Method;
 use regex::bytes::RegexBuilder;
 
-use crate::{
-    fuzz::Choices,
-    model::{FieldMatch, PathMatch, RouteSettings},
-    rules::{
-        headers::host_of,
-        route::{PathForm, RouteRequest, Router},
-    },
-};
+use crate::fuzz::Choices;
 
 const LABELS: [&str; 8] = ["a", "b", "api", "example", "com", "A", "x-1", ""];
 const SEGMENTS: [&str; 7] = ["", "a", "v1", "v10", "%61", "b", "."];

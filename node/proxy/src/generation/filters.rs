@@ -13,13 +13,13 @@ use std::{
 };
 
 use flotilla_filter::{Program, Setup, Shared, Stores};
+use flotilla_rules::model::{AppSettings, Dependency, FilterSettings};
 use tokio::sync::watch;
 
 use self::context::FilterContext;
 use super::state::Generation;
 use crate::{
     limit::{lock, memory::MemoryBudget},
-    model::{AppSettings, Dependency, FilterSettings},
     upstream::{Resolution, TargetStatus},
 };
 
@@ -162,7 +162,7 @@ impl Filter {
             shared: Arc::clone(shared),
             timeout: config.spec.timeout,
             start_timeout: START_TIMEOUT,
-            memory_bytes: crate::model::size(config.spec.max_memory),
+            memory_bytes: flotilla_rules::model::size(config.spec.max_memory),
         });
         let start = || Instance::start(&program, &setup).map_err(|crash| crash.to_string());
         // One extra instance, so that the first one to crash can be replaced immediately. As in Envoy, it starts alone

@@ -6,13 +6,11 @@ use std::sync::{
 };
 
 use flotilla_net::ip_rules::Networks;
+use flotilla_rules::model::PortSettings;
 use flotilla_spec::ProxyMode;
 use tokio::time::Instant;
 
-use crate::{
-    model::PortSettings,
-    tls::{Tls, tickets::TicketScope},
-};
+use crate::tls::{Tls, tickets::TicketScope};
 
 /// For how long a PROXY header shows that a load balancer sends them.
 const HEADER_RECENT_SECONDS: u64 = 5;

@@ -11,24 +11,23 @@ use std::{
 use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
 use flotilla_net::port_key::PortKey;
+use flotilla_rules::{
+    direct_response::HttpsRedirect,
+    headers::ClientInfo,
+    model::{AppSettings, PortSettings, Protocol},
+    route::{DEFAULT_POOL, Router},
+    virtual_hosts::HostClaims,
+};
 use flotilla_spec::ProxyMode;
 
 use super::listener_filters::ListenerFilters;
 use crate::{
     app_group::Membership,
-    file_server::RootWatch,
+    file_server::{RootWatch, Sites},
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
-    model::{AppSettings, PortSettings, Protocol},
-    rules::{
-        access::AccessRules,
-        direct_response::HttpsRedirect,
-        headers::ClientInfo,
-        phases::Rules,
-        policy::Policies,
-        route::{DEFAULT_POOL, Router},
-        virtual_hosts::HostClaims,
-    },
+    phases::Rules,
+    policy::{Policies, access::AccessRules},
     tls::Tls,
     upstream::{concurrency_limit::ConcurrencyLimits, pool::Pool},
 };
@@ -43,6 +42,7 @@ pub(crate) struct Generation {
     /// for eleven.
     pub(crate) config: AppSettings,
     pub(crate) router: Arc<Router>,
+    pub(crate) sites: Arc<Sites>,
     /// The app's upstream pools, sorted by name; the router refers to them by index.
     pub(crate) pools: Vec<Pool>,
     pub(crate) users: Arc<UserCount>,

@@ -10,6 +10,14 @@ use flotilla_net::{
     metrics::AuthMetrics,
     runtime::clock::{Expiry, millis},
 };
+use flotilla_rules::{
+    challenge::{forbidden, unauthorized},
+    claims::Claims,
+    connection_auth::is_connection_based,
+    error::ProxyError,
+    headers::{BadRequest, ClientInfo, may_be_copied},
+    route::RouteFilters,
+};
 use flotilla_spec::ExtAuthz;
 use tokio::time::Instant;
 
@@ -20,19 +28,12 @@ use super::{
 };
 use crate::{
     auth::{
-        Auth, Claims, JwtAuth, UnsignedRequest,
+        Auth, JwtAuth, UnsignedRequest,
         basic::BasicAuthError,
         jwt::{self, JwtError},
-        may_be_copied, unix_time,
+        unix_time,
     },
-    rules::{
-        challenge::{forbidden, unauthorized},
-        connection_auth::is_connection_based,
-        error::ProxyError,
-        headers::{BadRequest, ClientInfo},
-        policy::AuthOptions,
-        route::RouteFilters,
-    },
+    policy::AuthOptions,
     worker::generation::WorkerConfig,
 };
 
@@ -112,7 +113,7 @@ impl Auth {
         let unsigned = UnsignedRequest {
             method: request.method(),
             target: request.path_and_query(),
-            host: crate::rules::headers::host_of(request),
+            host: flotilla_rules::headers::host_of(request),
             client: client_info.ip,
             head: request,
         };

@@ -11,10 +11,10 @@ use flotilla_http::{
     head::{Head, HeaderField, KnownHeader, tokens},
 };
 use flotilla_net::runtime::heavy;
+use flotilla_rules::header_list::add_vary;
 use flotilla_spec::{Compression, ContentCoding};
 
 use super::body::BodySource;
-use crate::cache::vary::add_vary;
 
 mod encoder;
 
@@ -110,14 +110,14 @@ pub(crate) fn choose(
         let may_be_compressible = !depends_on_bytes
             && may_transform
             && (!has_content_type(response)
-                || crate::rules::headers::has_media_type(response, &config.types));
+                || flotilla_rules::headers::has_media_type(response, &config.types));
         return if may_be_compressible { CodingChoice::VaryOnly } else { CodingChoice::Identity };
     }
     let is_compressible = is_large_enough
         && has_full_body
         && !depends_on_bytes
         && may_transform
-        && crate::rules::headers::has_media_type(response, &config.types);
+        && flotilla_rules::headers::has_media_type(response, &config.types);
     match (is_compressible, accepted) {
         (false, _) => CodingChoice::Identity,
         (true, None) => CodingChoice::VaryOnly,

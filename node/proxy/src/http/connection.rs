@@ -22,6 +22,7 @@ use flotilla_net::{
     },
     stream::Stream,
 };
+use flotilla_rules::{fixed_response::FixedResponse, headers::ClientInfo};
 use tokio::io::AsyncWrite as _;
 
 use super::{
@@ -36,7 +37,6 @@ use crate::{
     access_log::{Reason, RecordBuilder},
     limit::memory::Account,
     port::PortLimits,
-    rules::{fixed_response::FixedResponse, headers::ClientInfo},
     tcp::{linger, socket::LazySocket},
     upstream::{
         conn::{UpstreamGuard, UpstreamIo},

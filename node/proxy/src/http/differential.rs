@@ -6,6 +6,7 @@
 use std::{cell::RefCell, rc::Rc};
 
 use flotilla_http::head::Head;
+use flotilla_rules::headers;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming as HyperBody;
@@ -13,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::TestRng};
 use tokio::io::AsyncWriteExt;
 
-use crate::{fuzz::body::read_body, rules::headers};
+use crate::fuzz::body::read_body;
 
 /// The first HTTP message parsed from a connection, in a form that allows comparing our parser with hyper.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,9 +16,9 @@ use flotilla_net::{
     body_io::{BodyIo, Disconnected},
     runtime::clock::Clock,
 };
+use flotilla_rules::error::ProxyError;
 
 use super::body::BodyReader;
-use crate::rules::error::ProxyError;
 
 /// An upload that is not being read, because the endpoint accepts no more of it.
 #[derive(Default)]

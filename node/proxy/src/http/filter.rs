@@ -17,6 +17,12 @@ use flotilla_http::{
     head::{Head, KnownHeader, header_lines::write_line},
 };
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::{
+    direct_response::{LocalResponse, is_bodiless},
+    error::ProxyError,
+    headers::is_grpc,
+    rewrite::is_editable,
+};
 use flotilla_spec::FilterFailure;
 
 use super::{body::BodySource, deadline::Deadline};
@@ -26,13 +32,7 @@ use crate::{
         context::{self, FilterContext, RequestInfo},
     },
     limit::memory::{Need, Reservation},
-    rules::{
-        direct_response::{LocalResponse, is_bodiless},
-        error::ProxyError,
-        headers::is_grpc,
-        policy::Policy,
-        rewrite::is_editable,
-    },
+    policy::Policy,
     worker::{
         Worker,
         filter::{InstanceHandle, LocalFilter, RootConfig},

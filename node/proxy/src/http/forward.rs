@@ -11,6 +11,13 @@ use flotilla_net::{
     metrics::AppMetrics,
     runtime::{clock::stop_sharing_readings, task::box_cold},
 };
+use flotilla_rules::{
+    claims::Claims,
+    error::ProxyError,
+    headers::host_of,
+    path::OriginalPath,
+    route::{PoolCookie, RouteFilters, response_edits::ResponseValues},
+};
 use flotilla_spec::ContentCoding;
 use tokio::time::Instant;
 
@@ -43,17 +50,10 @@ use super::{
 };
 use crate::{
     access_log::{Reason, RecordBuilder},
-    auth::Claims,
     generation::stats::Waiting,
     limit::memory::{Need, Reservation},
-    rules::{
-        error::ProxyError,
-        headers::host_of,
-        path::OriginalPath,
-        phases,
-        policy::Policy,
-        route::{PoolCookie, RouteFilters, response_edits::ResponseValues},
-    },
+    phases,
+    policy::Policy,
     upstream::concurrency_limit::Permit,
     worker::{
         Worker,
@@ -123,7 +123,7 @@ pub(super) struct RequestPolicyState {
     /// The `Host` of a mirrored request, if the route's own pool has replaced it.
     mirror_host: Option<String>,
     response_values: ResponseValues,
-    /// See [`TemplateInput::matched_path`](crate::rules::rewrite::TemplateInput::matched_path).
+    /// See [`TemplateInput::matched_path`](flotilla_rules::rewrite::TemplateInput::matched_path).
     matched_path: Option<String>,
 }
 

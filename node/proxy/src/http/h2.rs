@@ -40,6 +40,7 @@ use flotilla_net::{
     },
     stream::{Stream, TLS_BUFFER_BYTES},
 };
+use flotilla_rules::{fixed_response::FixedResponse, headers::ClientInfo};
 use h2::Reason;
 use tokio::io::AsyncWrite;
 
@@ -52,11 +53,7 @@ use super::{
     },
     worker::HttpWorker,
 };
-use crate::{
-    limit::memory::Backlog,
-    rules::{fixed_response::FixedResponse, headers::ClientInfo},
-    worker::port::ListenerRef,
-};
+use crate::{limit::memory::Backlog, worker::port::ListenerRef};
 
 mod downstream;
 

@@ -15,6 +15,7 @@ use flotilla_net::{
         task::spawn_detached,
     },
 };
+use flotilla_rules::{headers::ClientInfo, model::Http2Limits};
 use quinn::{Connection as Quic, ConnectionError, RecvStream, SendStream};
 use tokio::time::sleep;
 
@@ -26,9 +27,7 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    model::Http2Limits,
     quic::windows::{StreamWindow, WindowShare, Windows},
-    rules::headers::ClientInfo,
     worker::{Worker, port::ListenerRef},
 };
 

@@ -8,6 +8,7 @@ use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
 use flotilla_http::head::Head;
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::error::ProxyError;
 use flotilla_spec::Hedge;
 
 use super::{
@@ -17,7 +18,6 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
-    rules::error::ProxyError,
     upstream::conn_pool::LocalEndpoint,
     worker::{Worker, generation::WorkerConfig},
 };

@@ -12,19 +12,17 @@ use std::{
 
 use flotilla_http::head::{Head, escape_target, header_lines::write_line};
 use flotilla_net::runtime::clock::{Clock, Expiry};
+use flotilla_rules::{
+    direct_response::{LocalResponse, is_bodiless},
+    error::ProxyError,
+    headers::{BadRequest, ClientInfo},
+    rewrite::{is_editable, is_path},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tower::{BoxError, Service};
 
 use super::deadline::Deadline;
-use crate::{
-    generation::layers::{LayerBody, LayerBridge, Next},
-    rules::{
-        direct_response::{LocalResponse, is_bodiless},
-        error::ProxyError,
-        headers::{BadRequest, ClientInfo},
-        rewrite::{is_editable, is_path},
-    },
-};
+use crate::generation::layers::{LayerBody, LayerBridge, Next};
 
 type LayerFuture = Pin<Box<dyn Future<Output = Result<Response<LayerBody>, BoxError>>>>;
 

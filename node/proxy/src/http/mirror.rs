@@ -7,6 +7,7 @@ use std::{rc::Rc, time::Duration};
 
 use flotilla_http::{h1::Framing, head::Head};
 use flotilla_net::runtime::task::spawn_detached;
+use flotilla_rules::route::Mirror;
 
 use super::{
     body::{BodyEncoding, MessageWriter},
@@ -17,7 +18,6 @@ use crate::{
         memory::{Need, Reservation},
         slots::Slot,
     },
-    rules::route::Mirror,
     worker::{Worker, generation::WorkerConfig},
 };
 
@@ -75,7 +75,7 @@ impl MirrorRequest {
         let mut writer = MessageWriter::default();
         let mut head = request.clone();
         if let Some(host) = worker_config.local.generation.pools[mirror.pool].config.host().or(host) {
-            crate::rules::headers::set_host(&mut head, host);
+            flotilla_rules::headers::set_host(&mut head, host);
         }
         let has_length = matches!(body, Framing::Length(_));
         writer.start_request(&head, if has_length { BodyEncoding::Plain } else { BodyEncoding::Chunked });

@@ -7,6 +7,7 @@ use std::{
 };
 
 use flotilla_net::runtime::clock::{NEVER, Timer};
+use flotilla_rules::{headers::ClientInfo, model::HTTP1_REQUESTS_PER_CONNECTION};
 
 use super::{
     connection::{CloseAction, Downstream},
@@ -15,13 +16,9 @@ use super::{
     upstream::PrivateConnections,
     worker::HttpWorker,
 };
-use crate::{
-    model::HTTP1_REQUESTS_PER_CONNECTION,
-    rules::headers::ClientInfo,
-    worker::{
-        Worker,
-        port::{ListenerRef, LocalBinding},
-    },
+use crate::worker::{
+    Worker,
+    port::{ListenerRef, LocalBinding},
 };
 
 /// How long an idle connection stays open after GOAWAY was sent.

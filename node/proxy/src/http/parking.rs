@@ -20,6 +20,7 @@ use flotilla_net::{
     metrics::AppMetrics,
     runtime::{epoll_set, task::spawn_detached},
 };
+use flotilla_rules::headers::ClientInfo;
 use mio::{Events, Interest, Poll, Registry, Token};
 use slab::Slab;
 use tokio::{io::unix::AsyncFd, net::TcpStream, task::yield_now};
@@ -32,7 +33,6 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    rules::headers::ClientInfo,
     tcp::socket::LazySocket,
     worker::{Worker, port::ListenerRef, shared_connection::ConnectionGuard},
 };

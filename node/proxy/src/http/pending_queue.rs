@@ -6,6 +6,7 @@
 use std::task::{Context, Poll};
 
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::error::ProxyError;
 use flotilla_spec::{LimitScope, Limits};
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     limit::semaphore::wait_ahead,
-    rules::{error::ProxyError, policy::Policy},
+    policy::Policy,
     upstream::{
         concurrency_limit::{self, ConcurrencyLimits, Permit},
         connect::{Attempts, PendingGuard, PickedEndpoint, QueueError},

@@ -3,12 +3,10 @@
 use std::{mem, rc::Rc, sync::atomic::Ordering::Relaxed};
 
 use flotilla_http::head::Head;
+use flotilla_rules::{fixed_response::FixedResponse, headers, virtual_hosts::PathError};
 
 use super::connection::{CloseAction, Connection, Downstream};
-use crate::{
-    rules::{fixed_response::FixedResponse, headers, virtual_hosts::PathError},
-    worker::{admit, generation::WorkerConfig},
-};
+use crate::worker::{admit, generation::WorkerConfig};
 
 impl<C: Downstream> Connection<C> {
     /// Selects the app and the config generation for a request. If no app serves the request, the error says how to

@@ -10,6 +10,7 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::Head,
 };
+use flotilla_rules::{error::ProxyError, headers};
 
 use super::{
     body::{BodyDecoder, BodyReader, BodySource, MessageWriter},
@@ -17,7 +18,7 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, send_upstream},
 };
 use crate::{
-    rules::{error::ProxyError, headers, policy::Policy},
+    policy::Policy,
     worker::{Worker, generation::WorkerConfig},
 };
 

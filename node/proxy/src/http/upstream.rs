@@ -25,6 +25,7 @@ use flotilla_net::{
     },
     stream::Stream,
 };
+use flotilla_rules::{error::ProxyError, headers};
 use flotilla_spec::{Retry, UpstreamProtocol};
 
 use super::{
@@ -36,7 +37,7 @@ use super::{
 };
 use crate::{
     access_log::AttemptLog,
-    rules::{error::ProxyError, headers, policy::Policy},
+    policy::Policy,
     upstream::{
         concurrency_limit::Permit,
         conn::{UpstreamConn, UpstreamIo},

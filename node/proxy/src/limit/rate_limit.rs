@@ -77,13 +77,6 @@ pub(crate) enum Key<'a> {
     Route(&'a str),
 }
 
-/// The error for a request that was rejected because the client exceeded a rate limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RateLimited {
-    /// How long a rate-limited client has to wait until its next request is accepted.
-    pub(crate) retry_after: Duration,
-}
-
 /// The result of checking a request against a rate limit: either decided locally, or pending until the aggregator, the
 /// node that keeps the buckets of fleet-wide limits, replies.
 pub(crate) enum Check {

@@ -8,22 +8,20 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_net::certificate::select::HandshakeRank;
+use flotilla_rules::{
+    domains::{Demand, Domains},
+    headers::without_port,
+    path,
+    route::{HOST_BYTES_MAX, normalize_host},
+    virtual_hosts::{HostClaim, PathError},
+};
 
 use super::{
     PortBinding,
     host_table::{HostTable, Key},
     ownership::Ownership,
 };
-use crate::{
-    domains::{Demand, Domains},
-    rules::{
-        headers::without_port,
-        path,
-        route::{HOST_BYTES_MAX, normalize_host},
-        virtual_hosts::{HostClaim, PathError},
-    },
-    tls::{Tls, client_auth::Policy},
-};
+use crate::tls::{Tls, client_auth::Policy};
 
 type Found<'a> = Result<Option<&'a Arc<PortBinding>>, PathError>;
 

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::rules::virtual_hosts::HostClaim;
+use flotilla_rules::virtual_hosts::HostClaim;
 
 const SHARDS: usize = 256;
 

@@ -7,9 +7,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_rules::{domains::Domains, virtual_hosts::HostClaim};
 
 use super::host_table::{HostTable, Key};
-use crate::{domains::Domains, rules::virtual_hosts::HostClaim};
 
 /// The owner of a [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

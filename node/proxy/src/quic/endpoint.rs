@@ -6,11 +6,12 @@ use aws_lc_rs::{
     hkdf,
     rand::{SecureRandom as _, SystemRandom},
 };
+use flotilla_rules::model::Http2Limits;
 use quinn::{ServerConfig, TransportConfig, crypto::rustls::QuicServerConfig};
 use rustls::server::ResolvesServerCertUsingSni;
 
 use super::windows::{self, StreamWindow};
-use crate::{model::Http2Limits, quic::connection_id::CidKey};
+use crate::quic::connection_id::CidKey;
 
 /// Maximum number of unidirectional streams per client: the three that HTTP/3 needs, plus some for unknown stream types.
 pub(crate) const UNI_STREAMS_MAX: u32 = 16;

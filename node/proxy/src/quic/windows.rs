@@ -13,12 +13,10 @@ use std::{
 };
 
 use flotilla_http::window_budget::{Reservation, WindowBudget};
+use flotilla_rules::model::Http2Limits;
 use quinn::{Connection, VarInt};
 
-use crate::{
-    limit::memory::{self, Account, Need},
-    model::Http2Limits,
-};
+use crate::limit::memory::{self, Account, Need};
 
 /// The medium receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has
 /// headroom, and allows 150 Mbit/s at a round-trip time of 100 ms.

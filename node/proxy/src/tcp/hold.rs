@@ -6,11 +6,10 @@ use flotilla_net::{
     close::{CloseReason, reset_on_close},
     runtime::clock::{NEVER, Timer},
 };
+use flotilla_rules::{model::Protocol, split::SplitKey};
 use tokio::{io::Interest, net::TcpStream};
 
 use crate::{
-    model::Protocol,
-    rules::split::SplitKey,
     suspension::{Decision, QueueFull},
     worker::{Worker, generation::WorkerConfig, port::LocalBinding, session::AdmittedConnection},
 };

@@ -27,7 +27,7 @@ fn worker() -> Worker {
         ),
         overload: Overload::new(Some(0)),
         admission: Arc::new(Admission::new(0, 0, 0)),
-        handshake_limits: HandshakeLimits::from(&crate::ProxyConfig::default()),
+        handshake_limits: HandshakeLimits::from(&flotilla_rules::model::ProxyConfig::default()),
         lenders: Default::default(),
         shutdown_idle_millis: 0.into(),
         heartbeats: vec![0.into()],

@@ -15,6 +15,7 @@ use flotilla_net::{
         watch::{self, DisplayPath},
     },
 };
+use flotilla_rules::model::TlsSettings;
 use flotilla_spec::ClientAuth;
 use rustls::{
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime},
@@ -25,7 +26,6 @@ use x509_parser::{
 };
 
 use super::{client_verifier, files};
-use crate::model::TlsSettings;
 
 /// Above this, a handshake for several apps names no CAs, because clients limit the size of its messages.
 const CA_NAMES_BYTES_MAX: usize = 16 * 1024;

@@ -9,9 +9,8 @@ use flotilla_net::{
     certificate::{pem::Pem, store::Entry},
     config_files::watch::{self, FileStamp},
 };
+use flotilla_rules::model::{CertificateSource, TlsSettings};
 use flotilla_spec::certificate_names;
-
-use crate::model::{CertificateSource, TlsSettings};
 
 /// Maximum number of TLS certificates that are loaded from one directory.
 const DIRECTORY_MAX: usize = 10_000;

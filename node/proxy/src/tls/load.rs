@@ -12,12 +12,10 @@ use flotilla_net::certificate::{
     pem::Pem,
     store::Entry,
 };
+use flotilla_rules::model::TlsSettings;
 use rustls::sign::CertifiedKey;
 
-use crate::{
-    model::TlsSettings,
-    tls::files::{self, CertificateLocation},
-};
+use crate::tls::files::{self, CertificateLocation};
 
 /// The files of a port's certificate directories, by their paths without the extension.
 #[derive(Debug, Default)]

@@ -13,16 +13,16 @@ use flotilla_net::{
     },
     metrics,
 };
+use flotilla_rules::{
+    domains::AppDomains,
+    model::{CertificateSource, TlsSettings},
+};
 use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 
 use super::{files, load};
-use crate::{
-    domains::AppDomains,
-    model::{CertificateSource, TlsSettings},
-};
 
 /// Maximum number of certificates from a certificate store to consider as defaults for a client whose SNI is missing or
 /// unknown.
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn a_domain_gets_no_file_without_a_grant_and_no_import_of_another_owner() {
         struct Records;
-        impl crate::domains::DomainRecords for Records {
+        impl flotilla_rules::domains::DomainRecords for Records {
             fn app(&self, _: &str) -> Option<flotilla_spec::AppName> {
                 flotilla_spec::AppName::parse("web").ok()
             }
@@ -336,7 +336,7 @@ mod tests {
                 name == "granted.test"
             }
         }
-        let (store, all) = (Store::default().for_app("web"), crate::domains::Domains::default());
+        let (store, all) = (Store::default().for_app("web"), flotilla_rules::domains::Domains::default());
         all.set_records(Records);
         store.set_foreign(|_, name| name == "left.test");
         for host in ["edge.test", "left.test", "own.test"] {

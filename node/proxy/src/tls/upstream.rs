@@ -23,11 +23,11 @@ use flotilla_net::{
     },
     metrics,
 };
+use flotilla_rules::model::{PoolSettings, TlsSettings, UpstreamTlsSettings};
 use flotilla_spec::UpstreamProtocol;
 use rustls::{ClientConfig, RootCertStore, client::ResolvesClientCert, pki_types::ServerName};
 
 use super::{error, files, no_verification::NoVerification, resolver::Resolver};
-use crate::model::{PoolSettings, TlsSettings, UpstreamTlsSettings};
 
 /// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.
 pub(crate) struct UpstreamTransport {

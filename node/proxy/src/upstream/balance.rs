@@ -14,7 +14,7 @@ mod rendezvous;
 mod ring;
 mod round_robin;
 
-pub use super::hash_key::{hash, mix};
+pub use flotilla_rules::hash_key::{hash, mix};
 
 /// The inputs of a load balancing decision. Reading them takes no lock.
 pub struct Candidates<'a> {

@@ -19,14 +19,12 @@ use tokio::time::Instant;
 
 pub(crate) use crate::limit::semaphore::{Permit, Semaphore, WaitQueue, wait};
 use flotilla_net::address::Address;
+use flotilla_rules::model::AppSettings;
 use flotilla_spec::LimitScope;
 
-use crate::{
-    limit::{
-        lock,
-        shared::{SharedLimits, lease::Resource},
-    },
-    model::AppSettings,
+use crate::limit::{
+    lock,
+    shared::{SharedLimits, lease::Resource},
 };
 
 /// How long the wait queue of an app's concurrency limit keeps a larger capacity and a longer timeout after the app

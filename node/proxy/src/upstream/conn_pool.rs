@@ -24,10 +24,10 @@ use flotilla_net::{
     socket::socket_keepalive,
     stream::Stream,
 };
+use flotilla_rules::model::PoolSettings;
 use flotilla_spec::{CheckKind, TcpKeepalive, UpstreamProtocol};
 
 use crate::{
-    model::PoolSettings,
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, conn::UpstreamConn, ewma::Latency, h2::ClientConn},
     worker_services::Services,
@@ -534,11 +534,11 @@ mod tests {
     use std::{net::Ipv4Addr, sync::Arc};
 
     use flotilla_net::metrics::Registry;
+    use flotilla_rules::model::{PoolSettings, UpstreamTlsSettings};
     use flotilla_spec::{UpstreamOptions, UpstreamProtocol};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::model::{PoolSettings, UpstreamTlsSettings};
 
     #[tokio::test]
     async fn preconnects_account_for_idle_pending_and_expiring_connections() {

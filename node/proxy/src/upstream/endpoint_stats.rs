@@ -14,9 +14,8 @@ use std::{
 };
 
 use flotilla_net::metrics::Outcome;
+use flotilla_rules::model::PoolSettings;
 use tokio::{sync::Notify, time::Instant};
-
-use crate::model::PoolSettings;
 
 /// How long after its last failed request an upstream endpoint still counts as failing. The state expires because an
 /// endpoint that gets no more requests cannot show that it has recovered.

@@ -16,6 +16,7 @@ use flotilla_net::{
     runtime::descriptors::{Ceiling, is_shortage},
     socket::self_connect::reject_self_connect,
 };
+use flotilla_rules::model::ProxyVersion;
 use flotilla_spec::{Check, CheckKind};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -24,7 +25,6 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    model::ProxyVersion,
     tls::{error, upstream::UpstreamTransport},
     upstream::{
         dial::dial_unix,

@@ -7,9 +7,10 @@ use std::{
 };
 
 use flotilla_net::address::Address;
+use flotilla_rules::model::PoolSettings;
 
 use super::health_check::without_timing;
-use crate::{limit::lock, model::PoolSettings};
+use crate::limit::lock;
 
 /// The number of guards for each [`id`].
 #[derive(Default)]

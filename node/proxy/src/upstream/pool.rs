@@ -7,12 +7,12 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_rules::model::{AppSettings, PoolSettings};
 use flotilla_spec::{CheckKind, HashOn, LimitScope, MetricsDetail};
 use tokio_util::sync::DropGuard;
 
 use crate::{
     limit::shared::{SharedLimits, lease::Resource},
-    model::{AppSettings, PoolSettings},
     tls::upstream::UpstreamTransport,
     upstream::{
         self, Endpoint, EndpointSet, Upstream,

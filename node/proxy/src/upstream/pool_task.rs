@@ -28,6 +28,7 @@ pub(super) use self::{
     failover::SharedChoice,
 };
 use flotilla_net::metrics;
+use flotilla_rules::model::{PoolSettings, TransportProtocol};
 use flotilla_spec::{ResolveMode, UpstreamProtocol};
 
 use super::{
@@ -45,10 +46,7 @@ use super::{
     select::{self, Selection},
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
-use crate::{
-    model::{PoolSettings, TransportProtocol},
-    tls::upstream::UpstreamTransport,
-};
+use crate::tls::upstream::UpstreamTransport;
 
 mod extra_checks;
 mod failover;

@@ -25,8 +25,9 @@ use super::{
     health::{self, FailureKind},
     health_check::{self, Probe},
 };
-use crate::{app_group::Membership, limit::lock, model::ProxyVersion, tls::upstream::TlsFingerprint};
+use crate::{app_group::Membership, limit::lock, tls::upstream::TlsFingerprint};
 use flotilla_net::{address::Address, metrics};
+use flotilla_rules::model::ProxyVersion;
 
 mod subscribers;
 

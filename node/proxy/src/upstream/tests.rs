@@ -1,10 +1,10 @@
 use std::{net::SocketAddr, time::Duration};
 
+use flotilla_rules::model::PoolSettings;
 use flotilla_spec::{Check, CheckKind, Family, ResolveMode, TcpKeepalive};
 use tokio::{net::TcpListener, sync::watch};
 
 use super::{resolve::tests::NameServer, *};
-use crate::model::PoolSettings;
 
 const POOL_CONTEXT: PoolContext<'_> =
     PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
@@ -26,7 +26,7 @@ impl Fixture {
             PoolServices::new(resolver.unwrap_or_else(Resolver::system)),
             pool,
             super::health_check_transport(pool).unwrap(),
-            crate::model::TransportProtocol::Tcp,
+            flotilla_rules::model::TransportProtocol::Tcp,
             super::Exclusions::default(),
             &Arc::default(),
             None,

@@ -4,6 +4,8 @@
 //! The index is built once when a set is published; workers only read it. An entry is a position in
 //! `EndpointSet::available`, not an index of an endpoint.
 
+pub(crate) use flotilla_rules::hash_key::scale;
+
 /// An index for weighted random selection. It divides `0..total_weight` into one range per entry, whose length is the
 /// entry's weight.
 #[derive(Debug, Default)]
@@ -52,11 +54,6 @@ impl WeightedIndex {
     pub(super) fn is_uniform(&self) -> bool {
         self.is_uniform
     }
-}
-
-/// Maps 64 random bits evenly to `0..bound`.
-pub(crate) fn scale(random: u64, bound: u64) -> u64 {
-    ((u128::from(random) * u128::from(bound)) >> 64) as u64
 }
 
 /// Maps 64 random bits evenly to the indexes of a slice of length `bound`.

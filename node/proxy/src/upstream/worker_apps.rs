@@ -15,11 +15,11 @@ use flotilla_net::{
     metrics::{AppMetrics, LocalCounter, TargetMetrics},
     runtime::sweep::SweepList,
 };
+use flotilla_rules::model::PoolSettings;
 use metrics::Counter;
 
 use crate::{
     limit::{lock, memory::Account, slots::AppSlots},
-    model::PoolSettings,
     tls::upstream::UpstreamTransport,
     upstream::{
         Endpoint, Upstream,

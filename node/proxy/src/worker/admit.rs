@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_net::{close::reset_on_close, metrics};
+use flotilla_rules::{fixed_response::FixedResponse, model::Protocol};
 use socket2::SockRef;
 
 use super::{
@@ -21,8 +22,6 @@ use crate::{
         memory::SHARE_FACTOR,
         semaphore::Permit,
     },
-    model::Protocol,
-    rules::fixed_response::FixedResponse,
     suspension::Decision,
     worker::Worker,
 };

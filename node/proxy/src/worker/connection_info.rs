@@ -11,17 +11,14 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_net::proxy_protocol;
+use flotilla_rules::{
+    connection_info::{ConnectionInfo, TlsSession},
+    headers::ClientInfo,
+    split::{AddressKind, SplitKey},
+};
 
 use super::generation::WorkerConfig;
-use crate::{
-    port::ListenerState,
-    rules::{
-        connection_info::{ConnectionInfo, TlsSession},
-        headers::ClientInfo,
-        split::{AddressKind, SplitKey},
-    },
-    worker::Worker,
-};
+use crate::{port::ListenerState, worker::Worker};
 
 impl DownstreamInfo {
     /// Builds the connection details that WebAssembly filters can read. `local_address` reads the socket's address, and
@@ -46,18 +43,16 @@ pub(super) fn next_connection_id() -> u64 {
     LAST_ID.fetch_add(1, Relaxed) + 1
 }
 
-impl ConnectionInfo {
-    /// Builds the connection details that WebAssembly filters can read, using only the listener and the peer address.
-    /// This is a fallback for a plaintext connection that was accepted before its app had any filter, so that no
-    /// details were recorded for it.
-    pub(crate) fn fallback(listener: &ListenerState, peer: SocketAddr) -> ConnectionInfo {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((listener.id, peer));
-        // Larger than every sequential id, and positive for filters that read a signed number.
-        ConnectionInfo {
-            id: hash >> 2 | 1 << 62,
-            local: SocketAddr::new(listener.address, listener.port),
-            tls: None,
-        }
+/// Builds the connection details that WebAssembly filters can read, using only the listener and the peer address.
+/// This is a fallback for a plaintext connection that was accepted before its app had any filter, so that no
+/// details were recorded for it.
+pub(crate) fn fallback(listener: &ListenerState, peer: SocketAddr) -> ConnectionInfo {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((listener.id, peer));
+    // Larger than every sequential id, and positive for filters that read a signed number.
+    ConnectionInfo {
+        id: hash >> 2 | 1 << 62,
+        local: SocketAddr::new(listener.address, listener.port),
+        tls: None,
     }
 }
 

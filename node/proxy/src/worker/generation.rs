@@ -8,6 +8,7 @@ use flotilla_net::{
     metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     runtime::client::AppId,
 };
+use flotilla_rules::model::Protocol;
 use metrics::Counter;
 
 use crate::{
@@ -19,7 +20,6 @@ use crate::{
         stats::LocalStats,
     },
     limit::memory::Account,
-    model::Protocol,
     suspension::LocalSuspensions,
     upstream::{connect::PendingQueue, pool::LocalPool, retry},
     worker::{Worker, filter::LocalFilter},

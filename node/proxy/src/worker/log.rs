@@ -3,17 +3,17 @@
 use std::{net::IpAddr, time::Duration};
 
 use flotilla_http::head::Head;
+use flotilla_rules::{
+    connection_info::TlsSession,
+    headers::{self, ClientInfo},
+    rewrite::TemplateInput,
+};
 use flotilla_spec::template::Placeholder;
 use tokio::time::Instant;
 
 use super::{connection_info::next_connection_id, generation::WorkerConfig};
 use crate::{
     access_log::{Reason, RecordBuilder, trace::Span},
-    rules::{
-        connection_info::TlsSession,
-        headers::{self, ClientInfo},
-        rewrite::TemplateInput,
-    },
     worker::Worker,
 };
 

@@ -15,20 +15,20 @@ use std::{
 use arc_swap::Cache;
 use flotilla_http::head::Head;
 use flotilla_net::runtime::{client::Client, sweep::SweepList};
+use flotilla_rules::{
+    connection_info::{ConnectionInfo, TlsSession},
+    domains::{Demand, Domains},
+    headers::ClientInfo,
+    split::{self, SplitKey},
+    virtual_hosts::PathError,
+};
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
-    domains::{Demand, Domains},
     generation::state::ActiveConfig,
     limit::{admission::ConnectionLimit, lock},
     port::{
         ActiveConfigCell, BindingsCell, ListenerState, PortBinding, PortBindings, PortLimits, ServerName,
-    },
-    rules::{
-        connection_info::{ConnectionInfo, TlsSession},
-        headers::ClientInfo,
-        split::{self, SplitKey},
-        virtual_hosts::PathError,
     },
     worker::{Worker, generation::WorkerConfig, shared_connection::SharedConnection, tls_client::TlsClient},
 };
@@ -99,7 +99,7 @@ impl ListenerRef {
         let info = self
             .info
             .clone()
-            .unwrap_or_else(|| Arc::new(ConnectionInfo::fallback(&self.port.listener, peer)));
+            .unwrap_or_else(|| Arc::new(super::connection_info::fallback(&self.port.listener, peer)));
         match &info.tls {
             // Another app of the port has verified the certificate, with a CA that this one does not trust.
             Some(tls) if tls.peer_certificate.is_some() && !active.verifies_clients() => {
@@ -312,7 +312,7 @@ impl LocalBinding {
         if first.split.is_none() {
             return first;
         }
-        let (host, path) = (crate::rules::headers::host_of(request), request.path());
+        let (host, path) = (flotilla_rules::headers::host_of(request), request.path());
         let chosen = self.apply_split(worker, first, client_info.split_key(), Some(host), Some(path));
         // Each generation has its own list of trusted proxies, so the headers are parsed again for the chosen one.
         chosen.shared.read_forwarded(client_info, request);

@@ -14,13 +14,14 @@ use std::{
 };
 
 use flotilla_net::runtime::clock::{AbortHandle, Timer};
+use flotilla_rules::identity::Identity;
 use flotilla_spec::{TlsVersion, tls_algorithms::Algorithms};
 use rustls::pki_types::CertificateDer;
 
 use crate::{
     generation::state::ActiveConfig,
     port::PortBinding,
-    tls::{Tls, client_auth::Policy, identity::Identity},
+    tls::{Tls, client_auth::Policy},
     worker::Worker,
 };
 

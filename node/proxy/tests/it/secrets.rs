@@ -79,7 +79,7 @@ async fn a_missing_or_invalid_secret_is_rejected_without_leaking_its_content() {
         [("lines", "secret `lines` is not one line"), ("none", "there is no secret `none`")]
     {
         let (config, _) = app_with(&format!("secret:rejects/{name}"), &[free_addr()]);
-        assert_eq!(config.validate_file(&file).is_err(), name == "lines");
+        assert_eq!(flotilla_proxy::file_validation::validate_file(&config, &file).is_err(), name == "lines");
         let error = proxy.prepare(config).await.unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("MARKER"), "{error}");
     }

@@ -95,8 +95,8 @@ const TESTS: &[(&str, &str, &str)] = &[
         "durations_for_the_kernel_are_rounded_up",
     ),
     ("sticky_cookie.max_age", "proxy/src/upstream/sticky.rs", "max_age_is_rounded_up"),
-    ("cors.max_age", "proxy/src/rules/cors.rs", "max_age_is_rounded_up"),
-    ("response_headers.hsts", "proxy/src/model/app_headers.rs", "hsts_is_rounded_up"),
+    ("cors.max_age", "rules/src/cors.rs", "max_age_is_rounded_up"),
+    ("response_headers.hsts", "rules/src/model/app_headers.rs", "hsts_is_rounded_up"),
     (
         "backoff.base backoff.max",
         "proxy/src/upstream/retry.rs",
@@ -132,13 +132,13 @@ const TESTS: &[(&str, &str, &str)] = &[
         "proxy/src/cache/freshness.rs",
         "configured_lifetimes_keep_their_milliseconds",
     ),
-    ("domains.wait", "proxy/src/domains.rs", "a_handshake_waits_as_long_as_configured"),
+    ("domains.wait", "rules/src/domains.rs", "a_handshake_waits_as_long_as_configured"),
     (
         "acme.order_period",
         "certificates/src/budget/tests.rs",
         "the_budget_refills_evenly_and_a_scheduled_renewal_needs_none",
     ),
-    ("files.keep_hashed", "proxy/src/rules/lending.rs", "lending_ends_on_time"),
+    ("files.keep_hashed", "proxy/src/file_server/lending.rs", "lending_ends_on_time"),
     ("filter.timeout", "filter/src/instance.rs", "a_timeout_is_never_early_and_at_most_two_ticks_late"),
     ("autoscale.cooldown", "controllers/src/coordinator/autoscale/tests.rs", "the_cooldown_ends_on_time"),
     (

@@ -9,6 +9,7 @@ use flotilla_net::{
     runtime::clock::{Expiry, Timer},
     stream::Stream,
 };
+use flotilla_rules::{connection_info::TlsSession, model::Protocol};
 use flotilla_spec::TlsVersion;
 use rustls::{HandshakeKind, ProtocolVersion};
 use tokio::net::TcpStream;
@@ -17,9 +18,7 @@ use tokio_rustls::StartHandshake;
 use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
-    model::Protocol,
     port::ServerName,
-    rules::connection_info::TlsSession,
     tls::failure::{FailureReason, HandshakeFailure},
     worker::{
         Worker,

@@ -13,6 +13,7 @@ use std::{
     },
 };
 
+use flotilla_rules::split::SplitKey;
 use quinn_proto::{
     ConnectionId, Side, TransportError, TransportErrorCode,
     crypto::{
@@ -25,7 +26,6 @@ use quinn_proto::{
 use crate::{
     accept::client_hello::{self, PeekResult},
     port::{ListenerState, ServerName},
-    rules::split::SplitKey,
 };
 
 /// TLS alert for a server name that no app serves (RFC 6066 §3).

@@ -6,6 +6,7 @@
 use std::{collections::VecDeque, io, sync::Mutex, time::Duration};
 
 use flotilla_net::{concern::Concern, metrics, raw_io::undelivered};
+use flotilla_rules::model::LogTo;
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpStream, lookup_host},
@@ -15,7 +16,7 @@ use tokio::{
 use tracing::info;
 
 use super::{Lines, RETRY_DELAY, WRITE_TIMEOUT, destination, report_loss};
-use crate::{limit::lock, model::LogTo};
+use crate::limit::lock;
 
 /// How long a server may accept nothing before the connection is replaced. It may have vanished.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);

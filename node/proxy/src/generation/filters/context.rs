@@ -8,11 +8,11 @@ use std::{
 
 use flotilla_filter::{Change, Direction, HttpContext, Map, Pairs};
 use flotilla_http::head::{Head, HeaderField, KnownHeader, escape_target, header_kind};
+use flotilla_rules::connection_info::ConnectionInfo;
 use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
 use super::properties;
-use crate::rules::connection_info::ConnectionInfo;
 
 /// Longest `:path` pseudo-header that a WebAssembly filter may set, in bytes.
 const PATH_BYTES_MAX: usize = 64 * 1024;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use flotilla_filter::{Direction, write_pairs};
 use flotilla_http::head::Head;
+use flotilla_rules::connection_info::ConnectionInfo;
 use flotilla_spec::TlsVersion;
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
 use super::context::{self, ContextState, RequestInfo};
-use crate::rules::connection_info::ConnectionInfo;
 
 type Value = Option<Vec<u8>>;
 

@@ -7,6 +7,7 @@
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use flotilla_http::head::{Head, KnownHeader};
+use flotilla_rules::{direct_response::LocalResponse, error::ProxyError, headers, route::RouteFilters};
 use prost::Message;
 
 use super::{
@@ -18,11 +19,7 @@ use super::{
     query,
     subrequest::{AuthRequest, new_request, routed_host, send_auth_request, visible_headers},
 };
-use crate::{
-    auth::unix_time,
-    rules::{direct_response::LocalResponse, error::ProxyError, headers, route::RouteFilters},
-    worker::generation::WorkerConfig,
-};
+use crate::{auth::unix_time, worker::generation::WorkerConfig};
 
 const METHOD: &str = "/envoy.service.auth.v3.Authorization/Check";
 /// Length in bytes of the prefix of a gRPC message, which holds a compression flag and the message's size

@@ -2,6 +2,13 @@
 //! may add headers to it. Any other response is sent to the client.
 
 use flotilla_http::head::{Head, HeaderField, header_lines::write_line, protected::matches_pattern};
+use flotilla_rules::{
+    direct_response::LocalResponse,
+    error::ProxyError,
+    headers::{ClientInfo, is_forwardable_header},
+    rewrite::{HeaderEdits, TemplateInput},
+    route::RouteFilters,
+};
 use flotilla_spec::ForwardAuth;
 
 use super::{
@@ -12,18 +19,7 @@ use super::{
     header_mutation::AppendAction,
     subrequest::{AuthRequest, new_request, routed_host, send_auth_request, visible_headers},
 };
-use crate::{
-    access_log,
-    rules::{
-        direct_response::LocalResponse,
-        error::ProxyError,
-        headers::{ClientInfo, is_forwardable_header},
-        phases,
-        rewrite::{HeaderEdits, TemplateInput},
-        route::RouteFilters,
-    },
-    worker::generation::WorkerConfig,
-};
+use crate::{access_log, phases, worker::generation::WorkerConfig};
 
 /// These refer to the target's resource or to the request's body. The service would apply them to its own.
 const RESOURCE_HEADERS: [&[u8]; 5] = [b"if", b"if-*", b"range", b"content-range", b"content-encoding"];

@@ -7,8 +7,7 @@ use flotilla_http::head::{
     tokens,
 };
 use flotilla_oidc::RenewedCookies;
-
-use crate::auth::may_be_copied;
+use flotilla_rules::headers::may_be_copied;
 
 /// `Cache-Control`, and the response headers that take precedence over it in some shared caches.
 const CACHE_HEADERS: [&[u8]; 4] =

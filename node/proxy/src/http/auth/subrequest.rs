@@ -8,6 +8,12 @@ use flotilla_http::{
     head::{Head, HeaderField, KnownHeader, protected::matches_pattern},
 };
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::{
+    error::ProxyError,
+    headers::{self, ClientInfo, loop_detection, may_be_copied},
+    model::AppSettings,
+    route::RouteFilters,
+};
 
 use super::super::{
     body::{BodyEncoding, BodyReader, BodySource},
@@ -16,16 +22,7 @@ use super::super::{
     subrequest::SubrequestBody,
     upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
 };
-use crate::{
-    auth::may_be_copied,
-    model::AppSettings,
-    rules::{
-        error::ProxyError,
-        headers::{self, ClientInfo, loop_detection},
-        route::RouteFilters,
-    },
-    worker::generation::WorkerConfig,
-};
+use crate::worker::generation::WorkerConfig;
 
 /// Largest response body from an authorization service, in bytes. A larger one makes the check fail.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

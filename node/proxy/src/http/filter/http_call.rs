@@ -7,6 +7,7 @@ use flotilla_http::head::{
     Head,
     header_lines::{parse_lines, write_line},
 };
+use flotilla_rules::{error::ProxyError, rewrite::is_editable};
 use http::{HeaderName, HeaderValue, header::TE};
 
 use crate::{
@@ -14,7 +15,6 @@ use crate::{
         body::{BodyEncoding, MessageWriter},
         subrequest::Subrequest,
     },
-    rules::{error::ProxyError, rewrite::is_editable},
     upstream::{Resolution, TargetStatus, Upstream},
     worker::{Worker, generation::WorkerConfig},
 };

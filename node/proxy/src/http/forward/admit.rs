@@ -1,7 +1,7 @@
 //! The processing phases that a request passes through before it is sent upstream. [`super::serve_request`] calls them
 //! in the order in which this file defines them.
 //!
-//! [`crate::rules::phases`] makes the decisions that depend only on the configuration and the request. This file carries out
+//! [`crate::phases`] makes the decisions that depend only on the configuration and the request. This file carries out
 //! those decisions, and implements the phases that need shared state.
 
 use std::rc::Rc;
@@ -11,6 +11,14 @@ use flotilla_http::{
     head::{Head, KnownHeader},
 };
 use flotilla_net::runtime::clock::stop_sharing_readings;
+use flotilla_rules::{
+    cors,
+    error::ProxyError,
+    headers::{self, BadRequest, RequestOptions},
+    identity::Identity,
+    rewrite::TemplateInput,
+    route::Split,
+};
 use http::Method;
 
 use super::{Exchange, RequestBuffers, RequestPolicyState, files::Trial, login, restrictions};
@@ -26,15 +34,7 @@ use crate::{
         filter::FilterChain,
         upstream::{ConnectionOwner, REPLAY_BYTES_MAX},
     },
-    rules::{
-        cors,
-        error::ProxyError,
-        headers::{self, BadRequest, RequestOptions},
-        phases::{self, ParsedRequest, RouteAction, RouteMatch, compute_hash_key},
-        rewrite::TemplateInput,
-        route::Split,
-    },
-    tls::identity::Identity,
+    phases::{self, ParsedRequest, RouteAction, RouteMatch, compute_hash_key},
     worker::{
         admit::{RejectReason, acquire_app_permits, admit_forwarded, record_rejection},
         generation::WorkerConfig,

@@ -11,6 +11,7 @@ use std::{
 
 use flotilla_http::h1::{BodyError, Framing};
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::{error::ProxyError, headers::is_grpc};
 
 use super::{Exchange, RequestBuffers, admit::Destination, downstream::DownstreamBody};
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
         upstream::RequestSource as _,
     },
     limit::memory::Need,
-    rules::{error::ProxyError, headers::is_grpc, phases},
+    phases,
     worker::Worker,
 };
 

@@ -8,6 +8,14 @@ use flotilla_http::{
     head::{Head, HeaderField, KnownHeader, protected::is_same_variable},
 };
 use flotilla_net::runtime::clock::Expiry;
+use flotilla_rules::{
+    claims::Claims,
+    error::ProxyError,
+    headers::{self, ClientInfo},
+    path,
+    rewrite::TemplateInput,
+    route::RouteFilters,
+};
 use flotilla_spec::template::Placeholder;
 use tokio::{sync::watch, time::Instant};
 
@@ -18,7 +26,6 @@ use self::{
 };
 use super::{Exchange, RequestBuffers, admit::RoutedRequest};
 use crate::{
-    auth::Claims,
     cache::{
         CachePolicy, CacheResult,
         backoff::Backoff,
@@ -37,13 +44,6 @@ use crate::{
         deadline::TimeoutKind,
         filter::Direction,
         upstream::{ConnectionOwner, UpstreamResponse},
-    },
-    rules::{
-        error::ProxyError,
-        headers::{self, ClientInfo},
-        path,
-        rewrite::TemplateInput,
-        route::RouteFilters,
     },
     upstream::conn_pool::LocalEndpoint,
 };

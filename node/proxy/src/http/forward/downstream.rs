@@ -5,6 +5,11 @@ use std::task::Poll;
 
 use flotilla_http::{h1::BodyError, head::Head};
 use flotilla_net::{metrics::LocalCounter, runtime::clock::Clock};
+use flotilla_rules::{
+    error::ProxyError,
+    headers::{self, ResponseOptions},
+    route::response_edits::ResponseEdits,
+};
 
 use super::REQUEST_BYTES;
 use crate::{
@@ -17,11 +22,6 @@ use crate::{
         upstream::RequestSource,
     },
     limit::memory::{Need, Reservation},
-    rules::{
-        error::ProxyError,
-        headers::{self, ResponseOptions},
-        route::response_edits::ResponseEdits,
-    },
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };

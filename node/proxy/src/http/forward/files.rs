@@ -8,6 +8,16 @@ use flotilla_http::{
     percent::write_encoded,
 };
 use flotilla_net::{metrics::LocalCounter, runtime::clock::Expiry};
+use flotilla_rules::{
+    direct_response::LocalResponse,
+    error::ProxyError,
+    error_page::{self, is_body_header},
+    header_list::add_vary,
+    headers::is_forwardable_header,
+    path,
+    rewrite::TemplateInput,
+    route::RouteRequest,
+};
 use http::Method;
 
 use super::{
@@ -18,8 +28,11 @@ use super::{
 };
 use crate::{
     access_log,
-    cache::vary::add_vary,
-    file_server::{FileBody, FilePath, Found, Lookup, Site, response},
+    file_server::{
+        FileBody, FilePath, Found, Lookup, Site,
+        lending::{self, Borrower},
+        response,
+    },
     http::{
         compress,
         connection::{Connection, Downstream},
@@ -28,16 +41,7 @@ use crate::{
         middleware::MiddlewareCall,
         upstream::UpstreamResponse,
     },
-    rules::{
-        direct_response::LocalResponse,
-        error::ProxyError,
-        error_page::{self, is_body_header},
-        headers::is_forwardable_header,
-        lending::{self, Borrower},
-        path, phases,
-        rewrite::TemplateInput,
-        route::RouteRequest,
-    },
+    phases,
 };
 
 mod routing;
@@ -56,7 +60,7 @@ pub(super) async fn serve<C: Downstream>(
     trial: Option<Box<Trial>>,
 ) -> Result<ResponseKind, ProxyError> {
     let config = Rc::clone(&exchange.worker_config);
-    let site = config.local.generation.router.site(Some(route)).ok_or(NOT_FOUND)?;
+    let site = config.local.generation.sites.get(route).ok_or(NOT_FOUND)?;
     if let Some(timeout) = exchange.route_filters().and_then(|filters| filters.timeout) {
         connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
     }
@@ -106,6 +110,7 @@ pub(super) async fn serve_redirect<C: Downstream>(
     let (rules, target) = (config.shared.rules(), own.get_all_named(b"x-accel-redirect").next());
     let path = redirect_path(target.unwrap_or_default()).ok_or(NOT_FOUND)?;
     let (route, site) = (rules.router.internal_route(&path))
+        .and_then(|route| Some((route, config.local.generation.sites.get(route)?)))
         .ok_or(ProxyError::Upstream("the target has redirected to a path without an internal route\n"))?;
     let mut head = request.clone();
     head.set_path(&path);

@@ -12,6 +12,7 @@ use flotilla_net::{
     batch::BatchedSocket, body_io::BodyIo, close::CloseReason, metrics::LocalCounter, raw_io,
     runtime::pipe::PipePool,
 };
+use flotilla_rules::headers::ClientInfo;
 
 use super::{
     Exchange, KeepAlive, RequestBuffers,
@@ -26,7 +27,7 @@ use crate::{
         deadline::TimeoutKind,
         filter::Direction,
     },
-    rules::{headers::ClientInfo, policy::Policy},
+    policy::Policy,
     tcp::linger::SendQueues,
 };
 

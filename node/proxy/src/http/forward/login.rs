@@ -8,22 +8,23 @@ use std::{
 
 use flotilla_http::head::{Head, header_lines::write_line};
 use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User};
+use flotilla_rules::{
+    challenge,
+    claims::Claims,
+    direct_response::LocalResponse,
+    error::ProxyError,
+    error_page,
+    headers::{self, BadRequest, ClientInfo},
+};
 
 use super::{Exchange, RequestBuffers, buffer::read_body};
 use crate::{
-    auth::{Claims, LoginHeader, Logins, unix_time},
+    auth::{LoginHeader, Logins, unix_time},
     http::{
         auth::with_timeout,
         connection::{Connection, Downstream},
     },
-    rules::{
-        challenge,
-        direct_response::LocalResponse,
-        error::ProxyError,
-        error_page,
-        headers::{self, BadRequest, ClientInfo},
-        policy::Policy,
-    },
+    policy::Policy,
 };
 
 /// Timeout for a request's login or logout step, which may call the OpenID provider several times.

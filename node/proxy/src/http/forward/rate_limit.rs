@@ -1,6 +1,10 @@
 //! The rate limit phase of a request, and the `RateLimit` headers of its response.
 
 use flotilla_http::head::Head;
+use flotilla_rules::{
+    direct_response::LocalResponse,
+    error::{ProxyError, RateLimited},
+};
 use flotilla_spec::RateKey;
 use tokio::time::Instant;
 
@@ -8,10 +12,9 @@ use super::{Exchange, RequestBuffers};
 use crate::{
     http::connection::{Connection, Downstream},
     limit::{
-        rate_limit::{Check, Decision, Key, RateLimited, RateLimiter},
+        rate_limit::{Check, Decision, Key, RateLimiter},
         shared::rate::PendingCheck,
     },
-    rules::{direct_response::LocalResponse, error::ProxyError},
 };
 
 /// A request's pending check against a fleet-wide rate limit, with the index of that limit among those that apply to

@@ -13,6 +13,14 @@ use flotilla_http::{
 use flotilla_net::{
     body_io::BodyIo as _, close::CloseReason, metrics::AppMetrics, runtime::clock::stop_sharing_readings,
 };
+use flotilla_rules::{
+    direct_response::{LocalResponse, is_bodiless},
+    error::ProxyError,
+    error_page,
+    header_list::add_vary,
+    headers::{self, ResponseOptions},
+    sources,
+};
 use flotilla_spec::ContentCoding;
 
 use super::{
@@ -21,7 +29,7 @@ use super::{
 };
 use crate::{
     access_log::Reason,
-    cache::{conditional::Conditions, directives::Directives, vary::add_vary},
+    cache::{conditional::Conditions, directives::Directives},
     file_server::FileBody,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
@@ -35,13 +43,6 @@ use crate::{
         upstream::{UploadState, UpstreamResponse},
     },
     limit::memory::Need,
-    rules::{
-        direct_response::{LocalResponse, is_bodiless},
-        error::ProxyError,
-        error_page,
-        headers::{self, ResponseOptions},
-        sources,
-    },
     worker::{Worker, generation::WorkerConfig},
 };
 
@@ -246,7 +247,7 @@ fn write_head<C: Downstream>(
             route_filters.rewrite.reverse(
                 request,
                 exchange.client_host.as_deref(),
-                &upstream_response.in_flight.0,
+                (&upstream_response.in_flight.0.target, &upstream_response.in_flight.0.address),
                 connection.client_info.is_secure(),
                 response,
             );
@@ -556,7 +557,7 @@ pub(super) async fn send_local_response<C: Downstream>(
     exchange.log_record.take_if(|record| {
         let (config, client) = (&exchange.worker_config, &connection.client_info);
         let (rules, failures) = (config.shared.rules(), &config.local.metrics.expression_failures);
-        !record.is_routed && !crate::rules::phases::is_logged(rules, client, &bufs.request, failures)
+        !record.is_routed && !crate::phases::is_logged(rules, client, &bufs.request, failures)
     });
     let ends_connection = error.closes_connection();
     let mut page = error_page::for_proxy_error(&exchange.policy().error_pages, &error, &bufs.request);
@@ -566,7 +567,7 @@ pub(super) async fn send_local_response<C: Downstream>(
         page = Box::pin(filter_local_response(connection, exchange, &bufs.request, &mut error, page)).await;
     }
     if let Some(log_record) = &mut exchange.log_record {
-        log_record.set_local_reason(error.log_reason());
+        log_record.set_local_reason(Reason::of_error(&error));
     }
     match error {
         ProxyError::ClientDisconnected => {

@@ -7,6 +7,7 @@ use flotilla_net::{
     close::CloseReason,
     runtime::clock::{NEVER, millis},
 };
+use flotilla_rules::error::ProxyError;
 use tokio::time::Instant;
 
 use super::{Exchange, RequestBuffers, login};
@@ -16,7 +17,7 @@ use crate::{
         connection::{CloseAction, Connection, Downstream},
         deadline::TimeoutKind,
     },
-    rules::{error::ProxyError, phases},
+    phases,
     suspension::{Decision, QueueFull},
     worker::generation::WorkerConfig,
 };

@@ -3,7 +3,7 @@
 use std::{
     future::poll_fn,
     io,
-    task::{Context, Poll, ready},
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -11,7 +11,7 @@ use flotilla_http::{
     h2::{stream::ServerStream, window::GROWN_BYTES_MAX},
     head::Head,
 };
-use flotilla_net::{body_io::BodyIo, runtime::clock::Timer, stream::Stream};
+use flotilla_net::{runtime::clock::Timer, stream::Stream};
 
 use crate::{http::connection::Downstream, worker::Worker};
 
@@ -84,28 +84,5 @@ impl Downstream for ServerStream {
 
     fn send_raw_response(&mut self, text: &[u8]) -> io::Result<()> {
         ServerStream::send_raw_response(self, text)
-    }
-}
-
-impl BodyIo for ServerStream {
-    fn is_framed(&self) -> bool {
-        true
-    }
-
-    fn poll_send_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-        end: Option<&[u8]>,
-    ) -> Poll<io::Result<usize>> {
-        ServerStream::poll_send_frame(self, cx, bytes, end)
-    }
-
-    fn take_trailers(&mut self, out: &mut Vec<u8>) {
-        ServerStream::take_trailers(self, out);
-    }
-
-    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        ServerStream::poll_peer_closed(self, cx)
     }
 }

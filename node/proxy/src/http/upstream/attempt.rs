@@ -11,6 +11,7 @@ use flotilla_http::{
     head::{Head, KnownHeader},
 };
 use flotilla_net::{body_io::BodyIo as _, metrics::AppMetrics, runtime::clock::Expiry};
+use flotilla_rules::headers;
 use flotilla_spec::UpstreamProtocol;
 
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
@@ -21,7 +22,7 @@ use crate::{
         deadline::{Deadline, TimeoutKind},
         splice,
     },
-    rules::{headers, policy::Policy},
+    policy::Policy,
     tcp::linger::undelivered,
     upstream::{
         conn::{UpstreamConn, UpstreamIo},

@@ -1,11 +1,9 @@
 //! Why an upstream attempt produced no response, and whether the request may be retried. Performs no I/O.
 
 use flotilla_http::{h1::BodyError, h2::client::HeadError, head::MalformedHead};
+use flotilla_rules::error::ProxyError;
 
-use crate::{
-    rules::error::ProxyError,
-    upstream::{connect::ConnectError, retry::RetryReason},
-};
+use crate::upstream::{connect::ConnectError, retry::RetryReason};
 
 /// Maximum number of transparent retries of a request whose connection closed, or was at capacity, before the endpoint
 /// processed it. Each retry uses another connection.

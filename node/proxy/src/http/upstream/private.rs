@@ -17,6 +17,10 @@ use std::{
 
 use flotilla_http::head::Head;
 use flotilla_net::runtime::clock::{Expiry, millis};
+use flotilla_rules::{
+    connection_auth::{self, Credentials},
+    error::ProxyError,
+};
 use flotilla_spec::UpstreamProtocol;
 use tokio::{sync::Notify, time::timeout};
 
@@ -24,10 +28,6 @@ use super::{UpstreamRequest, version};
 use crate::{
     generation::state::Generation,
     http::deadline::{Deadline, TimeoutKind},
-    rules::{
-        connection_auth::{self, Credentials},
-        error::ProxyError,
-    },
     upstream::{
         conn::UpstreamConn,
         conn_pool::{Holder, LocalEndpoint},

@@ -7,11 +7,11 @@ use std::task::{Context, Poll};
 
 use flotilla_http::{h1::BodyError, head::Head};
 use flotilla_net::runtime::clock::Clock;
+use flotilla_rules::error::ProxyError;
 
 use super::RequestSource;
 use crate::{
     http::{body::BodySource, splice::RemainingBody},
-    rules::error::ProxyError,
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };

@@ -1,9 +1,8 @@
 //! Determines which HTTP version a request requires upstream. Pure.
 
 use flotilla_http::head::{Head, KnownHeader};
+use flotilla_rules::headers::is_grpc;
 use flotilla_spec::UpstreamProtocol;
-
-use crate::rules::headers::is_grpc;
 
 /// The HTTP version that a request requires; `Auto` if any will do. An upgrade or a CONNECT needs a dedicated HTTP/1.1
 /// connection. gRPC uses trailers and full-duplex streaming, which its servers support only over HTTP/2.

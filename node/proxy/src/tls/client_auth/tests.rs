@@ -1,10 +1,10 @@
+use flotilla_rules::model::{App, TlsSettings};
 use flotilla_spec::ClientAuth;
 use flotilla_test_tls::{Cert, Params};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
 
 use super::*;
-use crate::{App, model::TlsSettings};
 
 fn ca_params(name: &str) -> Params {
     Params::ca(name).serial(7)
@@ -95,9 +95,9 @@ fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     let unrelated = root("other").crl(1, &[]).into_bytes();
     for (content, expected) in [(own, ""), (delta, "UnsupportedDeltaCrl"), (unrelated, "no CRL is signed")] {
         std::fs::write(&list, content).unwrap();
-        check("the CRL", app.validate_file(&list).map(drop), expected);
+        check("the CRL", crate::file_validation::validate_file(&app, &list).map(drop), expected);
     }
-    check("the CA", app.validate_file(&ca).map(drop), "no CRL is signed");
+    check("the CA", crate::file_validation::validate_file(&app, &ca).map(drop), "no CRL is signed");
 }
 
 #[test]

@@ -416,3 +416,11 @@ fn peak_ewma_measures_a_new_endpoint_with_a_single_request() {
         pending.set(pending.get() + u32::from(pick == 1));
     }
 }
+
+#[test]
+fn a_spec_can_name_every_built_in_strategy() {
+    for name in Strategies::default().names() {
+        let policy: flotilla_spec::Policy = serde_json::from_value(name.into()).unwrap();
+        assert_eq!(policy.name(), name);
+    }
+}

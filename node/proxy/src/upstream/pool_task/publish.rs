@@ -7,6 +7,7 @@ use std::{
 };
 
 use flotilla_net::{address::Address, metrics};
+use flotilla_rules::model::Dependency;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -14,12 +15,9 @@ use super::{
     EndpointState, PoolTask,
     target::{FamilyPreference, Target, TargetAddress},
 };
-use crate::{
-    model::Dependency,
-    upstream::{
-        Endpoint, EndpointError, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
-        select::{self, Candidate, Selection},
-    },
+use crate::upstream::{
+    Endpoint, EndpointError, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
+    select::{self, Candidate, Selection},
 };
 
 impl PoolTask {

@@ -7,16 +7,14 @@ use std::{
 };
 
 use flotilla_net::address::{self, Address};
+use flotilla_rules::model::PoolSettings;
 use tokio::sync::watch;
 
 use super::{EndpointState, with_port};
-use crate::{
-    model::PoolSettings,
-    upstream::{
-        NamedAddress, Resolution, discovery,
-        life_cycle::{NameState, Publisher, Zones},
-        resolve::{self, QueryKind, ResolvedAddress, SrvData},
-    },
+use crate::upstream::{
+    NamedAddress, Resolution, discovery,
+    life_cycle::{NameState, Publisher, Zones},
+    resolve::{self, QueryKind, ResolvedAddress, SrvData},
 };
 
 /// A configured upstream target, with the addresses that it currently resolves to.

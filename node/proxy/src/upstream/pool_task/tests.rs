@@ -2,18 +2,16 @@
 
 use std::net::IpAddr;
 
+use flotilla_rules::model::{PoolSettings, StickyCookieConfig, StickyKey, TransportProtocol};
 use flotilla_spec::ResolveMode;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::{
-    model::{PoolSettings, StickyCookieConfig, StickyKey, TransportProtocol},
-    upstream::{
-        Exclusions, PoolServices,
-        health::CheckError,
-        life_cycle::{Answer, Report},
-        resolve::{ResolvedAddress, Resolver, SrvData},
-    },
+use crate::upstream::{
+    Exclusions, PoolServices,
+    health::CheckError,
+    life_cycle::{Answer, Report},
+    resolve::{ResolvedAddress, Resolver, SrvData},
 };
 
 const BACKUP: u16 = 9;

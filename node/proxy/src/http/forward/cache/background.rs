@@ -6,6 +6,10 @@ use std::{rc::Rc, sync::Arc, task::Poll};
 
 use flotilla_http::{h1::Framing, head::Head};
 use flotilla_net::runtime::task::spawn_detached;
+use flotilla_rules::{
+    error::ProxyError,
+    headers::{self, ClientInfo},
+};
 use tokio::time::Instant;
 
 use super::{
@@ -24,10 +28,6 @@ use crate::{
         pending_queue,
         subrequest::SubrequestBody,
         upstream::{UpstreamRequest, UpstreamResponse, send_upstream},
-    },
-    rules::{
-        error::ProxyError,
-        headers::{self, ClientInfo},
     },
     upstream::concurrency_limit::Permit,
 };

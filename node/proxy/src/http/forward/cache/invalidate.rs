@@ -2,11 +2,9 @@
 //! §4.4).
 
 use flotilla_http::head::Head;
+use flotilla_rules::{headers, path};
 
-use crate::{
-    cache::{AppCache, UrlPattern, key},
-    rules::{headers, path},
-};
+use crate::cache::{AppCache, UrlPattern, key};
 
 /// After a successful request with an unsafe method such as POST, invalidates the cached responses for its URL, whose
 /// cache key is `key`, and for the URLs on the same host that its response refers to. The URLs in `response` must be

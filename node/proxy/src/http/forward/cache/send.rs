@@ -16,6 +16,7 @@ use flotilla_net::{
         pipe::{Pipe, PipePool},
     },
 };
+use flotilla_rules::headers::ClientInfo;
 
 use super::{
     background::{Destination, RepeatedRequest},
@@ -34,7 +35,7 @@ use crate::{
         },
         splice,
     },
-    rules::{headers::ClientInfo, policy::Policy},
+    policy::Policy,
 };
 
 /// A reader of a cached response body that counts the bytes read.

@@ -8,6 +8,10 @@ use std::{
 
 use flotilla_http::{h1::Framing, head::Head};
 use flotilla_net::runtime::task::spawn_detached;
+use flotilla_rules::{
+    error::ProxyError,
+    headers::{self, ResponseOptions},
+};
 use flotilla_spec::LimitScope;
 use tokio::time::Instant;
 
@@ -24,10 +28,6 @@ use crate::{
     },
     http::{connection::Connection, deadline::Deadline, upstream::UpstreamResponse},
     limit::memory::Need,
-    rules::{
-        error::ProxyError,
-        headers::{self, ResponseOptions},
-    },
     upstream::concurrency_limit::Permit,
     worker::{Worker, generation::WorkerConfig},
 };
@@ -169,7 +169,7 @@ impl FetchContext {
             route_filters.rewrite.reverse(
                 request,
                 self.client_host.as_deref(),
-                &upstream.in_flight.0,
+                (&upstream.in_flight.0.target, &upstream.in_flight.0.address),
                 self.is_secure,
                 response,
             );

@@ -7,6 +7,12 @@ use std::{path::Path, rc::Rc};
 
 use flotilla_http::{head::Head, percent::write_encoded};
 use flotilla_net::metrics::LocalCounter;
+use flotilla_rules::{
+    error::ProxyError,
+    headers::{self, ClientInfo},
+    rewrite::TemplateInput,
+    route::Substitution,
+};
 use http::Method;
 
 use super::{NOT_FOUND, in_time, lookup};
@@ -20,13 +26,7 @@ use crate::{
             rate_limit::limit_replaced_route,
         },
     },
-    rules::{
-        error::ProxyError,
-        headers::{self, ClientInfo},
-        phases::{self, ParsedRequest, RouteAction, RouteMatch, Rules},
-        rewrite::TemplateInput,
-        route::Substitution,
-    },
+    phases::{self, ParsedRequest, RouteAction, RouteMatch, Rules},
 };
 
 /// A request as the routes see it, before guards and filters change its headers.
@@ -142,7 +142,8 @@ impl Trial {
             } else if rules.router.direct_response(other).is_some() {
                 return Ok(FileRoute::Responds(other));
             }
-            let falls_through = rules.router.site(Some(other)).is_some_and(|site| site.spec.fall_through);
+            let falls_through =
+                rules.router.file_rule(Some(other)).is_some_and(|site| site.spec.fall_through);
             match rules.router.substitution(route, other) {
                 Substitution::Adopt => return Ok(FileRoute::Admits(other)),
                 Substitution::Refuse => return Err(NOT_FOUND),
@@ -168,7 +169,8 @@ async fn find_route<C: Downstream>(
         let mut matched = RouteMatch { missed_before: *missed_before, ..RouteMatch::default() };
         let action =
             phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched);
-        let Ok(RouteAction::Files(route, site)) = action else { return Ok(None) };
+        let Ok(RouteAction::Files(route, _)) = action else { return Ok(None) };
+        let site = config.local.generation.sites.get(route).ok_or(NOT_FOUND)?;
         let url = head.path().to_owned();
         let rewritten = rules.router.route_filters(route).map(|filters| {
             let input = template_input(connection, config, None, None);

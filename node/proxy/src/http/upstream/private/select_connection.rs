@@ -1,7 +1,7 @@
 //! Chooses among the upstream connections that are dedicated to one client for NTLM or Negotiate authentication.
 //! Performs no I/O.
 
-use crate::rules::connection_auth::Credentials;
+use flotilla_rules::connection_auth::Credentials;
 
 /// The progress of NTLM or Negotiate authentication on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
