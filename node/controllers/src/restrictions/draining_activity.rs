@@ -46,7 +46,7 @@ pub struct Query {
     /// Unless 0, the pools of held clients must have passed a check within this many milliseconds.
     #[serde(default)]
     pub checked_within_ms: u32,
-    /// Whether the process should close all its sessions and exit. Version 0.5 ignores it.
+    /// Whether the process should close all its sessions and exit.
     #[serde(default)]
     pub exit: bool,
 }
@@ -58,13 +58,11 @@ pub struct Reply {
     pub requests: u64,
     pub sessions: u64,
     pub held: u64,
-    /// Of all apps. Versions before 0.5 do not send it.
-    #[serde(default)]
+    /// Of all apps.
     pub connections: u64,
     /// See [`Query::checked_within_ms`].
     #[serde(default)]
     pub unavailable_pools: Vec<String>,
-    /// Version 0.5 sends neither this nor `replaced_ms`.
     #[serde(default)]
     pub version: Option<String>,
     /// In milliseconds since 1970.

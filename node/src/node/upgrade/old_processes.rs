@@ -1,5 +1,5 @@
 //! Lists the processes that reloads have replaced, and ends them early where that cannot be avoided: the oldest when a
-//! reload needs their room, and those that cannot read the cluster state any more.
+//! reload needs their room, and those that have been unable to read the cluster state for [`UNFOLLOWED_MAX`].
 
 use std::{
     path::{Path, PathBuf},
@@ -7,6 +7,7 @@ use std::{
 };
 
 use flotilla_api::v1::OldProcess;
+use flotilla_node_controllers::migration::old_process;
 use flotilla_raft_store::{Fleet, LastKnownGood};
 use nix::{
     sys::signal::{Signal, kill},
@@ -18,15 +19,13 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::supervisor;
+use super::{replaced::UNFOLLOWED_MAX, supervisor};
 use crate::restrictions::draining_activity::{self, PROCESSES_MAX, Query, Socket};
 
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a process may take to close its sessions before it is killed.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
-/// The only release whose processes report no version.
-const UNVERSIONED: &str = "0.5";
 
 /// Ends the oldest processes until the remaining ones `fit`, and the one that serves now can join them.
 pub(super) async fn make_room(data_dir: &Path, supervisor: Pid, fleet: &Fleet, fit: impl Fn(&[u32]) -> bool) {
@@ -47,13 +46,16 @@ pub(in crate::node) async fn watch(
 ) -> anyhow::Result<()> {
     // The process that has just been replaced has yet to open its socket.
     let complete_at = Instant::now() + LIST_INTERVAL;
+    let mut unreadable_since = None;
     loop {
         let mut all = Vec::new();
         for socket in oldest_first(&data_dir).await {
             let Ok(reply) = socket.query(&data_dir, &Query::default()).await else { continue };
-            let version = reply.version.unwrap_or_else(|| UNVERSIONED.to_owned());
+            let version = old_process::version(&reply).to_owned();
             let fleet = served.borrow().fleet.clone();
-            if fleet.is_readable_by(&version) {
+            if fleet.is_readable_by(&version)
+                || unreadable_since.get_or_insert_with(Instant::now).elapsed() < UNFOLLOWED_MAX
+            {
                 let (connections, replaced_ms) = (reply.connections, reply.replaced_ms);
                 all.push(OldProcess { pid: socket.pid, version, connections, replaced_ms });
             } else {
@@ -88,14 +90,7 @@ async fn oldest_first(data_dir: &Path) -> Vec<Socket> {
 /// A stop signal would not do, because a process passes it on to its successors.
 async fn end(data_dir: &Path, socket: Socket, supervisor: Pid, fleet: &Fleet) {
     let ended = async {
-        let reply = socket.query(data_dir, &Query { exit: true, ..Query::default() }).await;
-        // Version 0.5 can only abort one app at a time, and exits when it has no session left.
-        if reply.is_ok_and(|reply| reply.version.is_none()) {
-            for app in fleet.apps.keys() {
-                let abort = Query { app: app.to_string(), abort: true, ..Query::default() };
-                drop(socket.query(data_dir, &abort).await);
-            }
-        }
+        old_process::request_exit(socket, data_dir, fleet).await;
         while socket.is_open(data_dir).await {
             sleep(POLL_INTERVAL).await;
         }

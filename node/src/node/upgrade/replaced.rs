@@ -31,7 +31,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 /// A process that fails to fetch the cluster state for this long closes its sessions. Nothing responds during a later
 /// handover, nor while a failed one is undone.
-const UNFOLLOWED_MAX: Duration = HANDOFF_TIMEOUT.saturating_mul(2);
+pub(super) const UNFOLLOWED_MAX: Duration = HANDOFF_TIMEOUT.saturating_mul(2);
 
 impl Node {
     /// Serves this process's sessions after a binary upgrade, while the new process accepts all new ones. Stop signals
