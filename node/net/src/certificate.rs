@@ -139,9 +139,13 @@ fn pem(label: &str, der: &[u8]) -> String {
     lines + "-----END " + label + "-----\n"
 }
 
-/// Returns the crypto provider for all TLS in this crate, regardless of the process-wide default.
+/// Returns the crypto provider for all TLS of the data plane, regardless of the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+    use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+    // rustls ranks P-384 second, which is slow, and costs most clients a round trip for its key share.
+    let kx_groups =
+        vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(CryptoProvider { kx_groups, ..default_provider() })
 }
 
 #[cfg(test)]

@@ -34,3 +34,15 @@ async fn a_handshake_needs_a_listed_suite_and_group() {
         assert_eq!(site.client(version).await.get("/", &[]).await.status, 200);
     }
 }
+
+#[tokio::test]
+async fn a_client_without_the_post_quantum_group_gets_x25519() {
+    let Some(openssl) = program("openssl") else { return };
+    let origin = Origin::mirror().await;
+    let site = Site::with_spec(&origin, "", "").await;
+    let mut command = Command::new(&openssl);
+    command.args(["s_client", "-servername", "web.test", "-connect", &site.listen.to_string()]);
+    command.args(["-groups", "x25519:prime256v1:secp384r1"]).stdin(Stdio::null());
+    let report = String::from_utf8(command.output().await.unwrap().stdout).unwrap();
+    assert!(report.contains("Temp Key: X25519,"), "{report}");
+}
