@@ -51,15 +51,15 @@ mod team;
 pub mod testing;
 mod token;
 
-pub use acme::{Challenge, Issuer, OpenOrder, Order, OrderChange};
+pub use acme::{Authority, Challenge, Issuer, OpenOrder, Order, OrderChange};
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};
 pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
 pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, Haproxy};
 pub use certificate::{CERTIFICATES_MAX, Certificate, CertificateChange, Origin, Root};
 pub use domain::{
-    DOMAINS_MAX, Dns, Domain, DomainCertificate, DomainChange, DomainCounts, Domains, IssuerChain,
-    RenewalWindow,
+    DOMAINS_MAX, Dns, DnsMismatch, Domain, DomainCertificate, DomainChange, DomainCounts, Domains,
+    IssuerChain, RenewalWindow,
 };
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
 pub use grant::{Grant, GrantKind};

@@ -4,10 +4,10 @@
 use std::{path::PathBuf, sync::Arc};
 
 use flotilla_node_core::{config::Config, raft::replica::Replica, security};
-use flotilla_raft_store::{CertificateChange, Change, Fleet, Order, OrderChange};
+use flotilla_raft_store::{Certificate, CertificateChange, Change, Fleet, Order, OrderChange};
 use tokio::sync::Mutex;
 
-use crate::RoutesTo;
+use crate::{RoutesTo, desired::ordered_name};
 
 mod account;
 mod dns;
@@ -22,10 +22,6 @@ pub(crate) use renewal_info::RenewalInfo;
 
 /// Maximum size of a CA bundle or key file referenced by `[acme]`, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-
-/// [`flotilla_raft_store::Certificate`] is released and cannot grow, so with two CAs a last line of the chain names its
-/// issuer. Parsers ignore such text (RFC 7468 §2).
-const DIRECTORY_LINE: &str = "\n# ACME directory: ";
 
 /// The ACME client, shared by all certificate orders while this node is the Raft leader.
 pub(crate) struct AcmeClient {
@@ -62,12 +58,10 @@ impl<'a> Subject<'a> {
     /// The present certificate from ACME, in PEM.
     fn certificate(self, fleet: &Fleet) -> Option<&str> {
         match self {
-            Self::Host(host) => {
-                Some(&fleet.certificates.get(&super::desired::ordered_name(fleet, host)?)?.chain)
-            }
+            Self::Host(host) => Some(&fleet.certificates.get(&ordered_name(fleet, host)?)?.chain),
             Self::Domain(host) => {
                 let certificate = fleet.domains.get(host)?.certificate.as_ref()?;
-                (!certificate.issuer.directory.is_empty()).then_some(&certificate.leaf)
+                certificate.issuer.directory.is_some().then_some(&certificate.leaf)
             }
         }
     }
@@ -75,20 +69,15 @@ impl<'a> Subject<'a> {
     /// The directory of the CA that has issued the present certificate.
     pub(crate) fn directory(self, fleet: &Fleet) -> Option<&str> {
         match self {
-            Self::Host(_) => directory_of(fleet, self.certificate(fleet)?),
-            Self::Domain(host) => Some(&fleet.domains.get(host)?.certificate.as_ref()?.issuer.directory),
+            Self::Host(host) => directory_of(fleet, fleet.certificates.get(&ordered_name(fleet, host)?)?),
+            Self::Domain(host) => fleet.domains.get(host)?.certificate.as_ref()?.issuer.directory.as_deref(),
         }
     }
 }
 
-fn with_directory(chain: &str, directory: &str) -> String {
-    format!("{}{DIRECTORY_LINE}{directory}\n", chain.trim_end())
-}
-
-/// A chain that names no CA counts as one from the first.
-fn directory_of<'a>(fleet: &'a Fleet, chain: &'a str) -> Option<&'a str> {
-    let named = chain.rsplit_once(DIRECTORY_LINE).map(|(_, directory)| directory.trim_end());
-    named.or_else(|| Some(&fleet.issuer.as_ref()?.settings.directory))
+/// A certificate that names no CA counts as one from the first.
+fn directory_of<'a>(fleet: &'a Fleet, certificate: &'a Certificate) -> Option<&'a str> {
+    certificate.directory.as_deref().or_else(|| Some(&fleet.issuer.as_ref()?.settings.directory))
 }
 
 impl AcmeClient {
@@ -137,23 +126,19 @@ pub(crate) async fn propose_change(replica: &Replica, change: Change) -> anyhow:
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proxy::certificate;
-    use flotilla_raft_store::{Blob, Certificate, Issuer, Origin, Timestamp};
+    use flotilla_raft_store::{Blob, Issuer, Origin, Timestamp};
 
     use super::*;
 
     #[test]
-    fn the_certificate_of_a_host_stays_usable_and_names_its_ca() {
-        let issued = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-        let (pem, settings) = (issued.cert.pem(), flotilla_spec::Acme::default());
+    fn a_certificate_is_from_the_first_ca_unless_it_names_another() {
+        let settings = flotilla_spec::Acme::default();
         let (first, second) = (settings.directory.clone(), "https://two.test/dir");
         let issuer = Some(Arc::new(Issuer { settings, account: Blob::default() }));
         let mut fleet = Fleet { issuer, ..Fleet::default() };
-        for (chain, expected) in [(with_directory(&pem, second), second), (pem, first.as_str())] {
-            certificate::check(chain.clone().into_bytes(), issued.signing_key.serialize_pem().into_bytes())
-                .unwrap();
-            let stored =
-                Certificate { chain, key: Blob::default(), origin: Origin::Ordered, since: Timestamp(0) };
+        for (directory, expected) in [(Some(second.to_owned()), second), (None, first.as_str())] {
+            let (chain, key) = (String::new(), Blob::default());
+            let stored = Certificate { chain, key, origin: Origin::Ordered, directory, since: Timestamp(0) };
             fleet.certificates.insert("a.test".to_owned(), Arc::new(stored));
             assert_eq!(Subject::Host("a.test").directory(&fleet), Some(expected));
         }

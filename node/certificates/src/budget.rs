@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_raft_store::{Budget, Budgets, OpenOrder, Pause, PauseScope, Timestamp};
+use flotilla_raft_store::{Authority, Budget, Budgets, OpenOrder, Pause, PauseScope, Timestamp};
 use flotilla_spec::Acme;
 
 use crate::{
@@ -11,8 +11,6 @@ use crate::{
     plan::RETRY_AFTER_MAX,
 };
 
-/// [`OpenOrder`] is released and cannot grow, so this ends the URL of an order at the fallback CA.
-const FALLBACK_MARK: &str = "#fallback";
 /// A limit that seems to be the account's may be that of one name, so another name is tried after this long.
 const ACCOUNT_PAUSE_MAX: Duration = Duration::from_secs(3 * 3600);
 const PAUSE_WITHOUT_RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -23,12 +21,6 @@ const PROBING_PERIOD: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Beyond this, the pauses of names that end soonest are dropped.
 const PAUSES_MAX: usize = 128;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Authority {
-    First,
-    Fallback,
-}
 
 #[derive(Clone, Copy)]
 pub(crate) struct OrderRequest<'a> {
@@ -74,22 +66,9 @@ pub(crate) struct Ledger {
     next_probe: [Timestamp; 2],
 }
 
-impl Authority {
-    pub(crate) const ALL: [Self; 2] = [Self::First, Self::Fallback];
-
-    /// Also returns the URL of the order.
-    pub(crate) fn of(order: &OpenOrder) -> (Self, &str) {
-        order.url.strip_suffix(FALLBACK_MARK).map_or((Self::First, &order.url), |url| (Self::Fallback, url))
-    }
-
-    pub(crate) fn mark(self, url: &str) -> String {
-        [url, if self == Self::Fallback { FALLBACK_MARK } else { "" }].concat()
-    }
-}
-
 impl Ticket {
     pub(crate) fn to_resume(order: &OpenOrder) -> Self {
-        Self { authority: Authority::of(order).0, is_counted: false }
+        Self { authority: order.authority, is_counted: false }
     }
 }
 

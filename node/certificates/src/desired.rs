@@ -327,9 +327,9 @@ pub fn missing_reason(fleet: &Fleet, host: &str, origin: Origin) -> String {
     if origin == Origin::Internal {
         return "the internal CA is about to sign it".to_owned();
     }
-    match (fleet.orders.get(host), &fleet.issuer) {
-        (Some(order), _) if !order.problem.is_empty() => order.problem.clone(),
-        (Some(_), Some(issuer)) => format!("it has been ordered from {}", issuer.settings.directory),
+    match (fleet.orders.get(host).map(|order| &order.problem), &fleet.issuer) {
+        (Some(Some(problem)), _) => problem.clone(),
+        (Some(None), Some(issuer)) => format!("it has been ordered from {}", issuer.settings.directory),
         (None, Some(_)) => "it has not been ordered yet".to_owned(),
         (_, None) => "no CA is configured: add an `[acme]` section to a spec".to_owned(),
     }
@@ -382,8 +382,13 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn add_certificate(fleet: &mut Fleet, name: &str, origin: Origin) {
-        let certificate =
-            Certificate { chain: String::new(), key: Blob::default(), origin, since: Timestamp(5) };
+        let certificate = Certificate {
+            chain: String::new(),
+            key: Blob::default(),
+            origin,
+            directory: None,
+            since: Timestamp(5),
+        };
         fleet.certificates.insert(name.to_owned(), Arc::new(certificate));
     }
 
@@ -425,8 +430,13 @@ pub(crate) mod tests {
         let mut fleet = fleet(&["shop.example"]);
         for (host, is_usable) in [("shop.example", true), ("api.shop.example", false)] {
             let chain = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap().cert.pem();
-            let import =
-                Certificate { chain, key: Blob::default(), origin: Origin::Imported, since: Timestamp(5) };
+            let import = Certificate {
+                chain,
+                key: Blob::default(),
+                origin: Origin::Imported,
+                directory: None,
+                since: Timestamp(5),
+            };
             fleet.certificates.insert("shop.example".to_owned(), Arc::new(import));
             assert_eq!(
                 certificate(&fleet, &app("web"), "shop.example", Origin::Ordered).is_some(),

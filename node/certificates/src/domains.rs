@@ -125,11 +125,11 @@ impl Progress {
 }
 
 pub fn origin_of_certificate(certificate: &DomainCertificate) -> Origin {
-    if certificate.issuer.directory.is_empty() { Origin::Internal } else { Origin::Ordered }
+    if certificate.issuer.directory.is_none() { Origin::Internal } else { Origin::Ordered }
 }
 
 pub(crate) fn problem_of(domain: &Domain) -> Option<&str> {
-    domain.order.as_ref().map(|order| order.problem.as_str()).filter(|problem| !problem.is_empty())
+    domain.order.as_ref()?.problem.as_deref()
 }
 
 pub fn is_stuck(domain: &Domain) -> bool {

@@ -81,7 +81,16 @@ pub(crate) fn issue(
         set_validity(&mut params, BACKDATE, LEAF_LIFETIME);
         let (chain, key) =
             (params.signed_by(&key, &issuer)?.pem(), data_key.seal(key.serialize_pem().as_bytes()));
-        Ok((name, Certificate { chain, key, origin: Origin::Internal, since: Timestamp::default() }))
+        Ok((
+            name,
+            Certificate {
+                chain,
+                key,
+                origin: Origin::Internal,
+                directory: None,
+                since: Timestamp::default(),
+            },
+        ))
     };
     batch.into_iter().map(issue).collect()
 }

@@ -116,8 +116,13 @@ pub fn import<T>(
         return Ok((Import { name, change: None, warnings }, authorized));
     }
     let key = credentials.seal(fleet, checked.key.as_bytes(), "certificates")?;
-    let certificate =
-        Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
+    let certificate = Certificate {
+        chain: checked.chain,
+        key,
+        origin: Origin::Imported,
+        directory: None,
+        since: Timestamp::default(),
+    };
     let change = Some(Change::Certificate(fleet.put_certificate(name.clone(), certificate)));
     Ok((Import { name, change, warnings }, authorized))
 }
@@ -269,10 +274,12 @@ pub fn missing_certificates_warning(fleet: &Fleet, spec: &AppSpec) -> Option<Str
 }
 
 pub fn failing_orders(fleet: &Fleet) -> impl Iterator<Item = FailingOrder<'_>> {
-    fleet.orders.iter().filter(|(_, order)| !order.problem.is_empty()).map(|(host, order)| FailingOrder {
-        host,
-        problem: &order.problem,
-        is_renewal: desired::ordered_name(fleet, host).is_some(),
+    fleet.orders.iter().filter_map(|(host, order)| {
+        Some(FailingOrder {
+            host,
+            problem: order.problem.as_deref()?,
+            is_renewal: desired::ordered_name(fleet, host).is_some(),
+        })
     })
 }
 
@@ -340,7 +347,7 @@ fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
         .to_owned(),
         apps: Vec::new(),
         chain: String::new(),
-        problem: fleet.orders.get(name).map(|order| order.problem.clone()).unwrap_or_default(),
+        problem: fleet.orders.get(name).and_then(|order| order.problem.clone()).unwrap_or_default(),
     }
 }
 

@@ -16,8 +16,8 @@ use flotilla_node_core::{
 };
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
-    Budgets, Certificate, CertificateChange, Change, Fleet, IssuanceChange, Issuer, Object, OrderChange,
-    Origin, TeamChange, Timestamp,
+    Authority, Budgets, Certificate, CertificateChange, Change, Fleet, IssuanceChange, Issuer, Object,
+    OrderChange, Origin, TeamChange, Timestamp,
 };
 use imbl::{OrdMap, ordmap::DiffItem};
 use tokio::{
@@ -30,7 +30,7 @@ use tracing::warn;
 use crate::{
     RoutesTo,
     acme::{self, AcmeClient, RenewalInfo, Subject},
-    budget::{Attempt, Authority, Ledger, OrderRequest, Ticket},
+    budget::{Attempt, Ledger, OrderRequest, Ticket},
     desired::{self, DesiredCertificates},
     domains::{
         self, OrderQueue, Progress,
@@ -334,7 +334,7 @@ impl Manager {
             scheduled_by: Subject::Host(host).directory(fleet).filter(|_| is_scheduled),
         };
         // A renewal request clears `problem`.
-        match order.is_some_and(|order| order.is_asked_for && order.problem.is_empty()) {
+        match order.is_some_and(|order| order.is_asked_for && order.problem.is_none()) {
             true => self.ledger.take_requested(request, now).ok(),
             false => self.ledger.take(request, now).ok(),
         }

@@ -4,12 +4,11 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use flotilla_node_core::security::app_certificates::{INTERNAL_SUFFIX, host_of_name};
 use flotilla_proxy::certificate::select::Fit;
-use flotilla_raft_store::{Fleet, Object, Order, Origin, Timestamp};
+use flotilla_raft_store::{Authority, Fleet, Object, Order, Origin, Timestamp};
 use flotilla_spec::ChallengeKind;
 
 use crate::{
     acme::{Cause, Failure},
-    budget::Authority,
     desired::{self, Demand, DesiredCertificates},
     later,
 };
@@ -303,7 +302,7 @@ pub(crate) fn hash(host: &str) -> u64 {
 /// Like [`retry`], for an order that the CA has created. After two failures in a row, or a long `Retry-After`, the other
 /// CA gets a new one.
 pub(crate) fn retry_open(failure: &Failure, order: &Order, has_other: bool, now: Timestamp) -> Retry {
-    let is_stalled = !order.problem.is_empty() || failure.retry_after > Some(HANDOVER_DELAY);
+    let is_stalled = order.problem.is_some() || failure.retry_after > Some(HANDOVER_DELAY);
     match failure.cause {
         _ if !has_other => retry(failure, order, now),
         // The ledger does not delay an order that is resumed.
@@ -372,7 +371,7 @@ pub(crate) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
 /// and the retry also failed with a temporary error. `before` is the state of the order at the start of the retry.
 pub(crate) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     // A renewal request clears `problem`.
-    let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();
+    let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_none();
     is_resumed && failure.cause == Cause::Temporary
 }
 

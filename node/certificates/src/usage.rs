@@ -286,7 +286,7 @@ pub(crate) mod tests {
             ("*.corp.example", "*.corp.example", 2025, Origin::Internal),
         ] {
             let (chain, key, since) = (chain(host, year), Blob::default(), Timestamp(0));
-            let certificate = flotilla_raft_store::Certificate { chain, key, origin, since };
+            let certificate = flotilla_raft_store::Certificate { chain, key, origin, directory: None, since };
             fleet.certificates.insert(name.to_owned(), Arc::new(certificate));
         }
         fleet
@@ -351,7 +351,10 @@ pub(crate) mod tests {
         ]
         .map(|(name, host, year, origin)| {
             let (chain, key, since) = (chain(host, year), Blob::default(), Timestamp(0));
-            (name.to_owned(), Arc::new(flotilla_raft_store::Certificate { chain, key, origin, since }))
+            (
+                name.to_owned(),
+                Arc::new(flotilla_raft_store::Certificate { chain, key, origin, directory: None, since }),
+            )
         });
         for more in ["['a.test']", "['A.test/x']", "['*.test']", "['a.test']\ntls.certificate = 'a.test'"] {
             let mut empty = Fleet::default();

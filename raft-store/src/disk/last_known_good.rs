@@ -237,7 +237,7 @@ mod tests {
     fn with_domain(mut state: LastKnownGood, number: usize, leaf: String) -> LastKnownGood {
         let certificate = DomainCertificate {
             leaf,
-            issuer: IssuerChain { directory: String::new(), pem: "i".repeat(2_000) }.into(),
+            issuer: IssuerChain { directory: None, pem: "i".repeat(2_000) }.into(),
             key: Blob(vec![7; 200]),
             not_before: Timestamp(1),
             not_after: Timestamp(2),

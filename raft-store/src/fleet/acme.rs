@@ -7,7 +7,10 @@ use std::sync::Arc;
 use flotilla_spec::{Acme, ChallengeKind};
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp};
+use super::{
+    ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp,
+    migration::wire::certificates::{StoredOpenOrder, empty_as_none},
+};
 use crate::{Rejection, Reply};
 
 /// The ACME server that certificates are ordered from.
@@ -28,9 +31,10 @@ pub struct Order {
     pub open: Option<OpenOrder>,
     /// Number of consecutive ACME orders for the host that have failed.
     pub failures: u32,
-    /// Why the last attempt to order the certificate failed, including the ACME server's error if there was one; empty
-    /// if nothing has failed.
-    pub problem: String,
+    /// Why the last attempt to order the certificate failed, including the ACME server's error if there was one.
+    /// `None` if nothing has failed since the last request for a renewal.
+    #[serde(with = "empty_as_none")]
+    pub problem: Option<String>,
     /// Earliest time for the next ACME order attempt, on the cluster's monotonic clock.
     pub not_before: Timestamp,
     /// Whether an ACME renewal was requested even though the current certificate is still valid.
@@ -43,14 +47,21 @@ pub struct Order {
 
 /// An order that has been created on the ACME server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "StoredOpenOrder", into = "StoredOpenOrder")]
 pub struct OpenOrder {
+    pub authority: Authority,
     pub url: String,
     /// The private key for the new certificate in PEM, encrypted with the cluster's data key.
     pub key: Blob,
     /// The ACME challenge to respond to; `None` if the ACME server already has a valid authorization for the host.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<Challenge>,
+}
+
+/// One of the CAs in `[acme]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Authority {
+    First,
+    Fallback,
 }
 
 /// An ACME challenge with the response that every node serves for it. It is not secret: any client can fetch it.
@@ -110,9 +121,13 @@ pub enum OrderChange {
     },
 }
 
+impl Authority {
+    pub const ALL: [Self; 2] = [Self::First, Self::Fallback];
+}
+
 impl Order {
     pub(super) fn record_failure(&mut self, problem: &str, not_before: Timestamp, ends: bool) {
-        problem.clone_into(&mut self.problem);
+        self.problem = Some(problem.to_owned());
         self.failures = self.failures.saturating_add(u32::from(ends));
         self.not_before = not_before;
         self.open.take_if(|_| ends);
@@ -157,7 +172,7 @@ impl Fleet {
                         event = format!("failed to renew the certificate for {host}: {problem}");
                     }
                 }
-                if order.problem != *problem {
+                if order.problem.as_ref() != Some(problem) {
                     self.record_event(at, None, None, event);
                 }
                 order.record_failure(problem, *not_before, *ends);
@@ -231,7 +246,12 @@ mod tests {
     fn begin(url: &str) -> OrderChange {
         let challenge =
             Challenge { kind: ChallengeKind::Http, token: "t".to_owned(), answer: "a".to_owned() };
-        let order = OpenOrder { url: url.to_owned(), key: Blob(vec![1]), proof: Some(challenge) };
+        let order = OpenOrder {
+            authority: Authority::First,
+            url: url.to_owned(),
+            key: Blob(vec![1]),
+            proof: Some(challenge),
+        };
         OrderChange::Begin { host: "shop.example".to_owned(), order }
     }
 
@@ -282,6 +302,7 @@ mod tests {
             chain: String::new(),
             key: Blob(vec![1]),
             origin: Origin::Ordered,
+            directory: None,
             since: Timestamp(0),
         };
         write(&mut fleet, CertificateChange::Put { name: "shop.example".to_owned(), certificate }).unwrap();
@@ -292,8 +313,13 @@ mod tests {
     #[test]
     fn switching_to_another_ca_reorders_only_acme_certificates() {
         let mut fleet = fleet();
-        let certificate =
-            |origin| Certificate { chain: String::new(), key: Blob(vec![1]), origin, since: Timestamp(0) };
+        let certificate = |origin| Certificate {
+            chain: String::new(),
+            key: Blob(vec![1]),
+            origin,
+            directory: None,
+            since: Timestamp(0),
+        };
         let certificates =
             [("shop.example", Origin::Ordered), ("a", Origin::Imported), ("b", Origin::Internal)];
         let certificates = certificates.map(|(name, origin)| (name.to_owned(), certificate(origin))).into();

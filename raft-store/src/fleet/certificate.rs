@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp};
+use super::{
+    ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp,
+    migration::wire::certificates::StoredCertificate,
+};
 use crate::{Rejection, Reply};
 
 /// Maximum number of certificates in a cluster when they are stored one at a time, with [`CertificateChange::Put`].
@@ -19,16 +22,17 @@ const BULK_CERTIFICATES_MAX: usize = 100_000;
 
 /// A TLS certificate chain and its encrypted private key, as stored in the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "StoredCertificate", into = "StoredCertificate")]
 pub struct Certificate {
     /// The certificate chain in PEM, leaf first, each certificate followed by its issuer.
     pub chain: String,
     /// The private key in PEM, encrypted with the cluster's data key.
     pub key: Blob,
     pub origin: Origin,
+    /// The ACME directory of its CA, if it was ordered while there was a fallback CA.
+    pub directory: Option<String>,
     /// When the certificate was stored, on the cluster's monotonic clock. Set by the state machine, not by the
     /// proposer.
-    #[serde(default)]
     pub since: Timestamp,
 }
 
@@ -194,6 +198,7 @@ mod tests {
                 chain: chain.to_owned(),
                 key: Blob(vec![7]),
                 origin: Origin::Imported,
+                directory: None,
                 since: Timestamp(1),
             },
         };

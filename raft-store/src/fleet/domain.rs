@@ -9,7 +9,10 @@ use flotilla_spec::{AppName, AppSpec};
 use imbl::{OrdMap, ordmap::DiffItem};
 use serde::{Deserialize, Serialize};
 
-use super::{Blob, Challenge, Fleet, LogPosition, OpenOrder, Order, Timestamp};
+use super::{
+    Blob, Challenge, Fleet, LogPosition, OpenOrder, Order, Timestamp,
+    migration::wire::certificates::{StoredDnsMismatch, empty_as_none},
+};
 use crate::Rejection;
 
 /// With their certificates, this many still fit into a backup.
@@ -53,9 +56,19 @@ pub enum Dns {
     Matches,
     /// `since` is when the records first differed, on the cluster's monotonic clock.
     Differs {
-        found: String,
+        found: DnsMismatch,
         since: Timestamp,
     },
+}
+
+/// Why a DNS check did not confirm that a domain leads to its app.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredDnsMismatch", into = "StoredDnsMismatch")]
+pub enum DnsMismatch {
+    /// What the query for the domain returned: other records, none, or an error.
+    Answer(String),
+    /// A name in `points_to` does not resolve, which is the operator's fault. Holds the error.
+    UnresolvedTarget(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,8 +91,9 @@ pub struct DomainCertificate {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuerChain {
-    /// The ACME directory; empty for the internal CA.
-    pub directory: String,
+    /// The ACME directory; `None` for the internal CA.
+    #[serde(with = "empty_as_none")]
+    pub directory: Option<String>,
     /// The intermediate certificates.
     pub pem: String,
 }
@@ -119,7 +133,7 @@ pub enum DomainChange {
     /// `found` is `None` if the records lead to the app.
     Dns {
         host: String,
-        found: Option<String>,
+        found: Option<DnsMismatch>,
     },
     BeginOrder {
         host: String,
@@ -286,7 +300,7 @@ impl Domain {
             let order = self.order.get_or_insert_default();
             // The failures stay, because they choose the next challenge type and CA.
             order.not_before = Timestamp::default();
-            order.problem.clear();
+            order.problem = None;
             order.is_asked_for |= renews;
         }
     }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_node_core::security::Credentials;
 use flotilla_proxy::certificate;
-use flotilla_raft_store::{Blob, Change, Fleet, IssuanceChange, Issuer, OrderChange};
+use flotilla_raft_store::{Authority, Blob, Change, Fleet, IssuanceChange, Issuer, OrderChange};
 use flotilla_spec::{Acme, ExternalAccount};
 use instant_acme::{Account, AccountBuilder, Error, ExternalAccountKey, NewAccount};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,6 @@ use serde_json::{Map, Value};
 use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
-use crate::budget::Authority;
 
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]

@@ -6,8 +6,8 @@ use anyhow::Context as _;
 use flotilla_node_core::telemetry::metrics;
 use flotilla_proxy::certificate::{self, CertificateInfo, CertifiedPem, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, CertificateChange, Challenge, Change, DomainChange, OpenOrder, OrderChange,
-    Origin, Timestamp,
+    Authority, Availability, Certificate, CertificateChange, Challenge, Change, DomainChange, OpenOrder,
+    OrderChange, Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
@@ -23,10 +23,7 @@ use super::{
     account::{AccountSession, issuer_of},
     propose, propose_change, renewal_info,
 };
-use crate::{
-    budget::{Attempt, Authority},
-    challenge, clock, desired, domains, later, plan,
-};
+use crate::{budget::Attempt, challenge, clock, desired, domains, later, plan};
 
 /// How often the ACME server is polled for the status of an order, and for how long.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new()
@@ -94,7 +91,7 @@ impl AcmeClient {
         is_created: &mut bool,
     ) -> Result<(), Failure> {
         let host = subject.host();
-        let mut open = match self.order_state(subject).open {
+        let open = match self.order_state(subject).open {
             Some(open) => open,
             None => {
                 let order = self.new_order(session, subject).await?;
@@ -102,7 +99,6 @@ impl AcmeClient {
                 self.start_order(session, subject, order).await?
             }
         };
-        open.url = Authority::of(&open).1.to_owned();
         let failed = |error| Failure::from_acme_error(&open.url, error);
         let mut order = session.account.order(open.url.clone()).await.map_err(failed)?;
         if order.state().status == OrderStatus::Pending {
@@ -136,8 +132,11 @@ impl AcmeClient {
     ) -> Result<(), Failure> {
         let current = Subject::Domain(host).certificate(&self.replica.fleet()).and_then(CertificateInfo::of);
         check_issued(host, &open.url, &checked.facts, current.as_ref(), clock::unix_seconds())?;
-        let mut certificate =
-            domains::tasks::certificate(&checked.chain, open.key.clone(), &session.settings().directory)?;
+        let mut certificate = domains::tasks::certificate(
+            &checked.chain,
+            open.key.clone(),
+            Some(&session.settings().directory),
+        )?;
         // A handshake may be waiting. Without a window, the first poll gets it.
         certificate.renewal =
             tokio::time::timeout(FIRST_WINDOW_TIMEOUT, self.domain_window(&certificate)).await.ok().flatten();
@@ -169,11 +168,9 @@ impl AcmeClient {
             return Ok(());
         }
         let (key, since) = (open.key.clone(), Timestamp::default());
-        let chain = match issuer_of(&fleet, Authority::Fallback) {
-            Some(_) => super::with_directory(&checked.chain, &session.settings().directory),
-            None => checked.chain,
-        };
-        let certificate = Certificate { chain, key, origin: Origin::Ordered, since };
+        let directory = issuer_of(&fleet, Authority::Fallback).map(|_| session.settings().directory.clone());
+        let certificate =
+            Certificate { chain: checked.chain, key, origin: Origin::Ordered, directory, since };
         propose(&self.replica, fleet.put_certificate(name.clone(), certificate)).await?;
         if name != host {
             propose(&self.replica, CertificateChange::Order(OrderChange::Forget { host: host.to_owned() }))
@@ -200,7 +197,8 @@ impl AcmeClient {
         let key = KeyPair::generate_for(algorithm).context("failed to generate a key")?;
         let key =
             self.replica.credentials.seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
-        let open = OpenOrder { url: session.authority.mark(order.url()), key, proof: challenge };
+        let open =
+            OpenOrder { authority: session.authority, url: order.url().to_owned(), key, proof: challenge };
         let (host, stored) = (subject.host().to_owned(), open.clone());
         match subject {
             Subject::Host(_) => self.propose(OrderChange::Begin { host, order: stored }).await?,

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use flotilla_raft_store::{DomainCertificate, RenewalWindow, Timestamp};
+use flotilla_raft_store::{Authority, DomainCertificate, RenewalWindow, Timestamp};
 use instant_acme::CertificateIdentifier;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tracing::debug;
 
 use super::{AcmeClient, Cause, Failure, account::issuer_of, directory_of};
-use crate::{budget::Authority, later, timestamp};
+use crate::{later, timestamp};
 
 /// Delay before polling for ACME renewal information again if the CA has none (RFC 9773 §4.3.3). If the CA was
 /// unreachable, the shorter `POLL_AFTER_TEMPORARY_ERROR` applies.
@@ -27,9 +27,10 @@ pub(crate) struct RenewalInfo {
 impl AcmeClient {
     pub(crate) async fn renewal_info(&self, name: &str) -> RenewalInfo {
         let fleet = self.replica.fleet();
-        let chain = fleet.certificates.get(name).map_or("", |it| &it.chain);
+        let certificate = fleet.certificates.get(name);
+        let chain = certificate.map_or("", |it| &it.chain);
         let (window, delay) =
-            match self.request_window(chain, directory_of(&fleet, chain).unwrap_or_default()).await {
+            match self.request_window(chain, certificate.and_then(|it| directory_of(&fleet, it))).await {
                 Ok((window, delay)) => (Some(window), delay),
                 Err(Failure { cause, message, retry_after, .. }) => {
                     debug!(certificate = name, error = message, "no renewal information");
@@ -44,7 +45,7 @@ impl AcmeClient {
     /// Returns `None` if the CA that issued the certificate provides no window.
     pub(crate) async fn domain_window(&self, certificate: &DomainCertificate) -> Option<RenewalWindow> {
         let ((start, end), delay) =
-            self.request_window(&certificate.leaf, &certificate.issuer.directory).await.ok()?;
+            self.request_window(&certificate.leaf, certificate.issuer.directory.as_deref()).await.ok()?;
         let poll_interval_ms =
             later(Timestamp(0), delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1)).0;
         // A `Retry-After` with jitter must not change the record with every poll.
@@ -62,13 +63,14 @@ impl AcmeClient {
     async fn request_window(
         &self,
         chain: &str,
-        directory: &str,
+        directory: Option<&str>,
     ) -> Result<((Timestamp, Timestamp), Duration), Failure> {
         let id = identifier(chain).ok_or_else(|| {
             Failure::new(Cause::Rejected, "the certificate has no authority key identifier")
         })?;
         let is_issuer = |authority: &Authority| {
-            issuer_of(&self.replica.fleet(), *authority).is_some_and(|it| it.settings.directory == directory)
+            issuer_of(&self.replica.fleet(), *authority)
+                .is_some_and(|it| directory == Some(&it.settings.directory))
         };
         let authority = Authority::ALL.into_iter().find(is_issuer);
         let authority =

@@ -122,11 +122,11 @@ fn the_fallback_gets_what_the_first_ca_cannot_take() {
 fn a_ca_that_fails_after_creating_an_order_loses_it_and_the_next_to_the_fallback() {
     let (mut ledger, now) = (ledger("fallback.directory = 'https://two.example/dir'"), Timestamp(0));
     let failure = Failure::new(Cause::Temporary, "finalize returned 500");
-    let ends = |problem: &str| {
-        let order = flotilla_raft_store::Order { problem: problem.to_owned(), ..Default::default() };
+    let ends = |problem: Option<&str>| {
+        let order = flotilla_raft_store::Order { problem: problem.map(str::to_owned), ..Default::default() };
         crate::plan::retry_open(&failure, &order, true, now).ends_order
     };
-    assert_eq!((ends(""), ends("finalize returned 500")), (false, true));
+    assert_eq!((ends(None), ends(Some("finalize returned 500"))), (false, true));
     let ticket = ledger.take(first("a.test"), now).unwrap();
     ledger.settle(ticket, "a.test", &Attempt::Interrupted(failure.clone()), true, now);
     let ticket = ledger.take(first("b.test"), now).unwrap();

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use flotilla_raft_store::{
-    Balancer, BalancerKind, Blob, Challenge, Generation, GenerationState, Issuer, OpenOrder, Order,
-    spec_digest,
+    Authority, Balancer, BalancerKind, Blob, Challenge, Generation, GenerationState, Issuer, OpenOrder,
+    Order, spec_digest,
 };
 
 use super::*;
@@ -48,7 +48,12 @@ fn fleet_with_waiting_app(listen: &[&str]) -> (Fleet, AppName) {
 
 fn open_order(fleet: &mut Fleet, kind: ChallengeKind) {
     let challenge = Challenge { kind, token: "t".to_owned(), answer: "a".to_owned() };
-    let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: Some(challenge) };
+    let open = OpenOrder {
+        authority: Authority::First,
+        url: "u".to_owned(),
+        key: Blob::default(),
+        proof: Some(challenge),
+    };
     fleet.orders.insert("shop.example".to_owned(), Arc::new(Order { open: Some(open), ..Order::default() }));
 }
 

@@ -4,14 +4,12 @@
 use std::net::IpAddr;
 
 use flotilla_proxy::upstream::DnsProbe;
-use flotilla_raft_store::{Dns, Domain, DomainChange};
+use flotilla_raft_store::{Dns, DnsMismatch, Domain, DomainChange};
 use flotilla_spec::DnsTarget;
 use futures_util::future::{join, join_all};
 
 use super::Policy;
 
-/// Begins a finding that is the operator's fault: the names of `points_to` do not resolve.
-pub(super) const OWN_FAULT: &str = "unknown: ";
 const ALIASES_MAX: usize = 4;
 const ADDRESSES_LISTED_MAX: usize = 4;
 
@@ -22,6 +20,8 @@ pub(super) enum Finding {
     Differs(String),
     /// The fault may be that of our resolver.
     Unknown(String),
+    /// A name in `points_to` does not resolve.
+    UnresolvedTarget(String),
 }
 
 pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -> Finding {
@@ -35,7 +35,7 @@ pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -
     };
     let (found, resolved) = join(probe.addresses(host), join_all(names.iter().map(of_name))).await;
     let own_fault = resolved.iter().find_map(|result| result.as_ref().err());
-    let own_fault = own_fault.map(|error| Finding::Unknown(format!("{OWN_FAULT}{error}")));
+    let own_fault = own_fault.cloned().map(Finding::UnresolvedTarget);
     let found = match found {
         Ok(found) => found,
         Err(error) => return own_fault.unwrap_or_else(|| Finding::Unknown(format!("a DNS error: {error}"))),
@@ -87,8 +87,11 @@ impl Finding {
         let found = match self {
             Self::Matches => None,
             // Only an answer explains a failed renewal.
-            Self::Unknown(_) if policy.certificate(domain).is_some() => before.clone(),
-            Self::Differs(found) | Self::Unknown(found) => Some(found),
+            Self::Unknown(_) | Self::UnresolvedTarget(_) if policy.certificate(domain).is_some() => {
+                before.clone()
+            }
+            Self::Differs(found) | Self::Unknown(found) => Some(DnsMismatch::Answer(found)),
+            Self::UnresolvedTarget(error) => Some(DnsMismatch::UnresolvedTarget(error)),
         };
         let is_news = found != before || domain.dns == Dns::Unchecked;
         (

@@ -338,11 +338,11 @@ async fn get(fleet: &Fleet, app: &AppName, url: &str, host: &str) -> anyhow::Res
 
 #[test]
 fn stuck_domains_make_room_for_a_new_one() {
-    use flotilla_raft_store::{Dns, Domain, Timestamp};
+    use flotilla_raft_store::{Dns, DnsMismatch, Domain, Timestamp};
     let (mut fleet, app) = (Fleet::default(), flotilla_node_core::testing::app("web"));
     for number in 0..1_100 {
         let dns = if number == 900 {
-            Dns::Differs { found: String::new(), since: Timestamp(0) }
+            Dns::Differs { found: DnsMismatch::Answer("no record".to_owned()), since: Timestamp(0) }
         } else {
             Dns::Matches
         };

@@ -210,7 +210,8 @@ impl Schedule {
             && let Some(host) = self.pop(&Queue::Window, 1).pop()
         {
             let certificate = self.domains().get(&host).and_then(|domain| domain.certificate.as_ref());
-            if certificate.is_some_and(|it| ledger.is_reachable(&it.issuer.directory, now.fleet)) {
+            let directory = certificate.and_then(|it| it.issuer.directory.as_deref());
+            if directory.is_some_and(|directory| ledger.is_reachable(directory, now.fleet)) {
                 self.window_polls += 1;
                 jobs.push(Job::PollWindow(host));
             } else {
@@ -246,7 +247,7 @@ impl Schedule {
                 is_renewal: certificate.is_some(),
                 scheduled_by: certificate
                     .filter(|_| *queue == Queue::ScheduledRenewal)
-                    .map(|it| &*it.issuer.directory),
+                    .and_then(|it| it.issuer.directory.as_deref()),
             };
             let open = order.and_then(|order| order.open.as_ref());
             match open.map_or_else(|| ledger.take(request, now), |open| Ok(Ticket::to_resume(open))) {
@@ -355,7 +356,8 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
     if directories.is_empty() {
         return daily;
     }
-    let own = certificate.filter(|it| directories.contains(&it.issuer.directory));
+    let own =
+        certificate.filter(|it| it.issuer.directory.as_ref().is_some_and(|url| directories.contains(url)));
     let kind = if domain.is_on_demand { LaneKind::OnDemand } else { LaneKind::Added };
     let first = Queue::First((domain.app.clone(), kind));
     let (queue, at) = match certificate {

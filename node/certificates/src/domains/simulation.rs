@@ -10,8 +10,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use flotilla_api::{health::Severity, state::DomainState};
 use flotilla_node_core::testing::app;
 use flotilla_raft_store::{
-    Blob, Change, Command, DomainCertificate, DomainChange, Fleet, IssuanceChange, Issuer, IssuerChain,
-    RenewalWindow, Timestamp,
+    Authority, Blob, Change, Command, DomainCertificate, DomainChange, Fleet, IssuanceChange, Issuer,
+    IssuerChain, RenewalWindow, Timestamp,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     acme::{Cause, Failure},
-    budget::{Attempt, Authority, Ledger, Ticket},
+    budget::{Attempt, Ledger, Ticket},
     desired::tests::add_app,
     later,
     plan::{self, ClockReadings},
@@ -145,7 +145,7 @@ impl World {
         let window = domain
             .certificate
             .as_ref()
-            .filter(|it| it.issuer.directory == DIRECTORIES[ca])
+            .filter(|it| it.issuer.directory.as_deref() == Some(DIRECTORIES[ca]))
             .and_then(|it| it.renewal);
         let is_exempt = window.is_some_and(|window| window.start.0 <= now);
         let mut is_created = false;
@@ -184,7 +184,7 @@ impl World {
         let window = RenewalWindow { start: at(29 * DAY), end: at(31 * DAY), poll_interval_ms: 6 * HOUR };
         let certificate = DomainCertificate {
             leaf: String::new(),
-            issuer: Arc::new(IssuerChain { directory: DIRECTORIES[ca].to_owned(), pem: String::new() }),
+            issuer: Arc::new(IssuerChain { directory: Some(DIRECTORIES[ca].to_owned()), pem: String::new() }),
             key: Blob::default(),
             not_before: at(0),
             not_after: at(LIFETIME),

@@ -8,14 +8,12 @@ use flotilla_api::{
     v1::{self, HealthProblem},
 };
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Dns, Domain, Fleet, Origin, PauseScope, Timestamp};
+use flotilla_raft_store::{Dns, DnsMismatch, Domain, Fleet, Origin, PauseScope, Timestamp};
 use flotilla_spec::{AppName, DnsTarget};
 
 use super::{
     super::budget::paused_name,
-    AskFaults, OrderQueue, Policy, Progress,
-    dns::OWN_FAULT,
-    problem_of,
+    AskFaults, OrderQueue, Policy, Progress, problem_of,
     schedule::{next_dns_check, not_before, renewal_due},
     state_of,
 };
@@ -83,7 +81,10 @@ impl<'a> Survey<'a> {
         let (state, policy) = (self.state(host, domain)?, self.policy(host, domain));
         let policy = policy.as_deref();
         let certificate = policy.and_then(|policy| policy.certificate(domain));
-        let found = found_of(domain).filter(|found| !found.starts_with(OWN_FAULT)).unwrap_or_default();
+        let found = match found_of(domain) {
+            Some(DnsMismatch::Answer(answer)) => Some(answer.as_str()),
+            Some(DnsMismatch::UnresolvedTarget(_)) | None => None,
+        };
         let paused = paused_name(&self.fleet.issuance.budgets, host, self.now.fleet);
         let paused = paused.filter(|_| state == DomainState::Ordering && !is_open(domain));
         let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
@@ -108,7 +109,7 @@ impl<'a> Survey<'a> {
                 None => self.reason(domain, policy, state, &records, found),
             },
             records,
-            found: found.to_owned(),
+            found: found.unwrap_or_default().to_owned(),
             next_try_ms: next_try.map_or(0, |at| self.fleet.wall_time(at).0),
             added_ms: domain.added_at.0,
             on_demand: domain.is_on_demand,
@@ -129,7 +130,7 @@ impl<'a> Survey<'a> {
                 .is_some_and(|it| it.not_after.since(self.now.wall) < it.not_after.since(it.not_before) / 10);
             let (severity, what) = match (policy, problem_of(domain)) {
                 (None, _) => (Severity::Warning, "not served, because it is not restored yet"),
-                _ if found.is_some_and(|it| it.starts_with(OWN_FAULT)) => {
+                _ if matches!(found, Some(DnsMismatch::UnresolvedTarget(_))) => {
                     (Severity::Warning, "that cannot be checked")
                 }
                 (Some(policy), _) if state == DomainState::WaitingForDns || policy.origin.is_none() => {
@@ -146,7 +147,8 @@ impl<'a> Survey<'a> {
             };
             let tally = tallies.entry((&domain.app, severity, what)).or_default();
             tally.count += 1;
-            let found = found.map(|found| found.trim_start_matches(OWN_FAULT));
+            let found =
+                found.map(|(DnsMismatch::Answer(text) | DnsMismatch::UnresolvedTarget(text))| text.as_str());
             tally.example.get_or_insert((host, found.or(problem_of(domain)).unwrap_or_default()));
         }
         let problem =
@@ -194,21 +196,21 @@ impl<'a> Survey<'a> {
         policy: Option<&Policy>,
         state: DomainState,
         records: &[v1::DnsRecord],
-        found: &str,
+        found: Option<&str>,
     ) -> String {
         let Some(policy) = policy else { return format!("app {} is not restored yet", domain.app) };
         let OrderQueue { orders, duration, pause } = &self.queue;
         let first = records.first().map(|it| format!("{} {}", it.r#type, it.value));
         let expected = first.unwrap_or_else(|| "an address in `points_to`".to_owned());
-        let explained = |problem: &str| match found.is_empty() || !policy.checks_dns() {
-            true => problem.to_owned(),
-            false => format!("{problem}; in DNS, expected {expected}; found {found}"),
+        let explained = |problem: &str| match found.filter(|_| policy.checks_dns()) {
+            None => problem.to_owned(),
+            Some(found) => format!("{problem}; in DNS, expected {expected}; found {found}"),
         };
         match (state, problem_of(domain)) {
-            (DomainState::WaitingForDns, _) if found.is_empty() => {
-                format!("expected {expected}; not checked yet")
-            }
-            (DomainState::WaitingForDns, _) => format!("expected {expected}; found {found}"),
+            (DomainState::WaitingForDns, _) => match found {
+                Some(found) => format!("expected {expected}; found {found}"),
+                None => format!("expected {expected}; not checked yet"),
+            },
             (DomainState::Active, Some(problem)) if policy.origin.is_some() => {
                 format!("the renewal failed: {}", explained(problem))
             }
@@ -232,7 +234,7 @@ impl<'a> Survey<'a> {
     }
 }
 
-fn found_of(domain: &Domain) -> Option<&str> {
+fn found_of(domain: &Domain) -> Option<&DnsMismatch> {
     if let Dns::Differs { found, .. } = &domain.dns { Some(found) } else { None }
 }
 

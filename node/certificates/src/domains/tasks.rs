@@ -47,7 +47,7 @@ pub(crate) async fn run(client: &AcmeClient, job: &Job) -> anyhow::Result<Attemp
             let (credentials, fleet) = (replica.credentials.clone(), replica.fleet());
             let sign = move || -> anyhow::Result<_> {
                 let signed = internal::issue(&credentials, &fleet, jobs)?.into_iter();
-                signed.map(|(host, it)| Ok((host, certificate(&it.chain, it.key, "")?))).collect()
+                signed.map(|(host, it)| Ok((host, certificate(&it.chain, it.key, None)?))).collect()
             };
             DomainChange::Issue { certificates: tokio::task::spawn_blocking(sign).await?? }
         }
@@ -62,14 +62,18 @@ pub(crate) async fn run(client: &AcmeClient, job: &Job) -> anyhow::Result<Attemp
     propose_change(replica, change.into()).await.map(|()| Attempt::Skipped)
 }
 
-/// `directory` is that of the CA, and empty for the internal one.
-pub(crate) fn certificate(chain: &str, key: Blob, directory: &str) -> anyhow::Result<DomainCertificate> {
+/// `directory` is that of the CA, and `None` for the internal one.
+pub(crate) fn certificate(
+    chain: &str,
+    key: Blob,
+    directory: Option<&str>,
+) -> anyhow::Result<DomainCertificate> {
     const END: &str = "-----END CERTIFICATE-----\n";
     let info = CertificateInfo::of(chain).context("failed to parse the certificate")?;
     let (leaf, rest) = chain.split_at(chain.find(END).map_or(chain.len(), |start| start + END.len()));
     Ok(DomainCertificate {
         leaf: leaf.to_owned(),
-        issuer: Arc::new(IssuerChain { directory: directory.to_owned(), pem: rest.to_owned() }),
+        issuer: Arc::new(IssuerChain { directory: directory.map(str::to_owned), pem: rest.to_owned() }),
         key,
         not_before: timestamp(info.not_before),
         not_after: timestamp(info.not_after),

@@ -32,7 +32,8 @@ fn origin(word: &str) -> Origin {
 }
 
 fn open_order() -> Order {
-    let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: None };
+    let open =
+        OpenOrder { authority: Authority::First, url: "u".to_owned(), key: Blob::default(), proof: None };
     Order { open: Some(open), ..Order::default() }
 }
 
@@ -241,7 +242,7 @@ fn a_manual_renewal_replaces_an_order_that_keeps_failing() {
     for (cause, before, expected) in [
         (Cause::Temporary, requested.clone(), true),
         (Cause::RateLimited, requested.clone(), false),
-        (Cause::Temporary, Order { problem: "500".to_owned(), ..requested.clone() }, false),
+        (Cause::Temporary, Order { problem: Some("500".to_owned()), ..requested.clone() }, false),
         (Cause::Temporary, Order { open: None, ..requested }, false),
         (Cause::Temporary, open_order(), false),
     ] {

@@ -174,6 +174,7 @@ mod tests {
             chain: String::new(),
             key: Blob::default(),
             origin: Origin::Imported,
+            directory: None,
             since: Timestamp(1),
         };
         let mut store = Fleet { index: 6, ..Fleet::default() };

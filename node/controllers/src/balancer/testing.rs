@@ -135,6 +135,7 @@ pub(crate) fn issue(fleet: &mut Fleet) {
         chain: String::new(),
         key: Blob::default(),
         origin: Origin::Ordered,
+        directory: None,
         since: Timestamp(5),
     };
     fleet.certificates.insert("shop.example".to_owned(), certificate.into());

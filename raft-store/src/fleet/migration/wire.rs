@@ -10,6 +10,8 @@ use crate::{
     },
 };
 
+pub(crate) mod certificates;
+
 /// Up to level 4, an inactive balancer waits for a node with this prefix, which no node has.
 const INACTIVE: &str = "inactive:";
 

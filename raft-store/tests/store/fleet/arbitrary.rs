@@ -117,7 +117,7 @@ pub(crate) fn domain_certificate(serial: u64) -> DomainCertificate {
     DomainCertificate {
         leaf: format!("leaf {serial}"),
         issuer: IssuerChain {
-            directory: "https://ca.test".to_owned(),
+            directory: Some("https://ca.test".to_owned()),
             pem: format!("issuer {}", serial % 2),
         }
         .into(),
@@ -150,13 +150,21 @@ fn arbitrary_acme_change() -> impl Strategy<Value = Change> {
                     let domain = Domain { certificate: Some(certificate), ..Domain::new(app, time) };
                     DomainChange::Restore { domains: vec![(host, domain)] }
                 }
-                5 => DomainChange::Dns { host, found: flag.then(|| "no record".to_owned()) },
+                5 => DomainChange::Dns {
+                    host,
+                    found: flag.then(|| DnsMismatch::Answer("no record".to_owned())),
+                },
                 6 => {
                     let (kind, token) = (flotilla_spec::ChallengeKind::Http, format!("token {n}"));
                     let proof = flag.then(|| Challenge { kind, token, answer: "answer".to_owned() });
                     DomainChange::BeginOrder {
                         host,
-                        order: OpenOrder { url: "url".to_owned(), key: certificate.key, proof },
+                        order: OpenOrder {
+                            authority: Authority::ALL[usize::from(flag)],
+                            url: "url".to_owned(),
+                            key: certificate.key,
+                            proof,
+                        },
                     }
                 }
                 7 => DomainChange::FailOrder {

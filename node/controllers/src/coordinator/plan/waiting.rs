@@ -175,7 +175,7 @@ impl WaitStatus {
             WaitReason::NoCapacity { reason } => Some(format!("the app cannot be placed: {reason}")),
             // A failed order is a problem of its own.
             WaitReason::Certificate { host, reason } => {
-                let has_failed = fleet.orders.get(host).is_some_and(|order| !order.problem.is_empty());
+                let has_failed = fleet.orders.get(host).is_some_and(|order| order.problem.is_some());
                 (!has_failed).then(|| format!("there is no certificate for {host}: {reason}"))
             }
             WaitReason::Down

@@ -110,7 +110,7 @@ pub fn put_certificate(name: &str, host: &str, origin: Origin) -> Change {
         .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem();
-    let certificate = Certificate { chain, key: Blob(vec![1]), origin, since: Timestamp(0) };
+    let certificate = Certificate { chain, key: Blob(vec![1]), origin, directory: None, since: Timestamp(0) };
     Change::Certificate(CertificateChange::Put { name: name.to_owned(), certificate })
 }
 

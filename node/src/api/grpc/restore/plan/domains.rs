@@ -146,11 +146,13 @@ impl RestorePlanner<'_> {
                 self.fleet.apps.get(&saved.app).is_some_and(|app| {
                     app.spec.listen.iter().flat_map(|listen| &listen.tls).any(|tls| tls.acme)
                 });
-            let is_wanted = |it: &DomainCertificate| has_acme && directories.contains(&it.issuer.directory);
+            let is_wanted = |it: &DomainCertificate| {
+                has_acme && it.issuer.directory.as_ref().is_some_and(|url| directories.contains(url))
+            };
             domain.certificate = domain.certificate.and_then(|mut certificate| {
                 // A mistake in `tls` or `[acme]` may have replaced it.
                 let is_needed = present.is_none_or(|present| is_wanted(&certificate) && !is_wanted(present));
-                let is_usable = has_same_root || !certificate.issuer.directory.is_empty();
+                let is_usable = has_same_root || certificate.issuer.directory.is_some();
                 (is_needed && is_usable && self.now.wall < certificate.not_after).then_some(())?;
                 let key = self.reseal(&certificate.key);
                 undecrypted += usize::from(key.is_none());

@@ -1,0 +1,182 @@
+//! The JSON of certificates, orders and domains, which is still that of 0.5. That release rejects unknown fields, so it
+//! kept some values inside other strings.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Authority, Blob, Certificate, Challenge, DnsMismatch, OpenOrder, Origin, Timestamp};
+
+/// Begins the last line of a chain, which names its CA.
+const DIRECTORY_LINE: &str = "# ACME directory: ";
+/// Ends the URL of an order at the fallback CA.
+const FALLBACK_MARK: &str = "#fallback";
+/// Begins the text of [`DnsMismatch::UnresolvedTarget`].
+const UNRESOLVED_MARK: &str = "unknown: ";
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StoredCertificate {
+    chain: String,
+    key: Blob,
+    origin: Origin,
+    #[serde(default)]
+    since: Timestamp,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StoredOpenOrder {
+    url: String,
+    key: Blob,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    proof: Option<Challenge>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct StoredDnsMismatch(String);
+
+impl From<StoredCertificate> for Certificate {
+    fn from(StoredCertificate { chain, key, origin, since }: StoredCertificate) -> Self {
+        // The chain of an import may have any text.
+        let named = chain.rsplit_once(DIRECTORY_LINE).filter(|_| origin == Origin::Ordered);
+        let (chain, directory) = match named {
+            Some((pem, directory)) => (pem.to_owned(), Some(directory.trim_end().to_owned())),
+            None => (chain, None),
+        };
+        Self { chain, key, origin, directory, since }
+    }
+}
+
+impl From<Certificate> for StoredCertificate {
+    fn from(Certificate { chain, key, origin, directory, since }: Certificate) -> Self {
+        let chain = match directory {
+            Some(directory) => format!("{}\n{DIRECTORY_LINE}{directory}\n", chain.trim_end()),
+            None => chain,
+        };
+        Self { chain, key, origin, since }
+    }
+}
+
+impl From<StoredOpenOrder> for OpenOrder {
+    fn from(StoredOpenOrder { url, key, proof }: StoredOpenOrder) -> Self {
+        match url.strip_suffix(FALLBACK_MARK) {
+            Some(url) => Self { authority: Authority::Fallback, url: url.to_owned(), key, proof },
+            None => Self { authority: Authority::First, url, key, proof },
+        }
+    }
+}
+
+impl From<OpenOrder> for StoredOpenOrder {
+    fn from(OpenOrder { authority, url, key, proof }: OpenOrder) -> Self {
+        let url = match authority {
+            Authority::First => url,
+            Authority::Fallback => url + FALLBACK_MARK,
+        };
+        Self { url, key, proof }
+    }
+}
+
+impl From<StoredDnsMismatch> for DnsMismatch {
+    fn from(StoredDnsMismatch(text): StoredDnsMismatch) -> Self {
+        match text.strip_prefix(UNRESOLVED_MARK) {
+            Some(error) => Self::UnresolvedTarget(error.to_owned()),
+            None => Self::Answer(text),
+        }
+    }
+}
+
+impl From<DnsMismatch> for StoredDnsMismatch {
+    fn from(mismatch: DnsMismatch) -> Self {
+        Self(match mismatch {
+            DnsMismatch::Answer(answer) => answer,
+            DnsMismatch::UnresolvedTarget(error) => format!("{UNRESOLVED_MARK}{error}"),
+        })
+    }
+}
+
+/// Stores `None` as the empty string.
+pub(crate) mod empty_as_none {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(text: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(text.as_deref().unwrap_or_default())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<String>, D::Error> {
+        Ok(Some(String::deserialize(deserializer)?).filter(|text| !text.is_empty()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Debug;
+
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::{Dns, IssuerChain, Order};
+
+    /// `stored` is what 0.5 writes for `value`, with `KEY` for an empty key.
+    #[track_caller]
+    fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, stored: &str) {
+        let stored = stored.replace("KEY", &serde_json::to_string(&Blob::default()).unwrap());
+        assert_eq!(serde_json::to_string(value).unwrap(), stored);
+        assert_eq!(&serde_json::from_str::<T>(&stored).unwrap(), value);
+    }
+
+    #[test]
+    fn the_ca_of_an_ordered_certificate_is_the_last_line_of_its_stored_chain() {
+        let certificate = |chain: &str, origin, directory: Option<&str>| Certificate {
+            chain: chain.to_owned(),
+            key: Blob::default(),
+            origin,
+            directory: directory.map(str::to_owned),
+            since: Timestamp(1),
+        };
+        check(
+            &certificate("PEM\n", Origin::Ordered, Some("https://two.test/")),
+            r#"{"chain":"PEM\n# ACME directory: https://two.test/\n","key":KEY,"origin":"ordered","since":1}"#,
+        );
+        check(
+            &certificate("PEM\n", Origin::Ordered, None),
+            r#"{"chain":"PEM\n","key":KEY,"origin":"ordered","since":1}"#,
+        );
+        check(
+            &certificate("# ACME directory: a\nPEM", Origin::Imported, None),
+            r##"{"chain":"# ACME directory: a\nPEM","key":KEY,"origin":"imported","since":1}"##,
+        );
+    }
+
+    #[test]
+    fn an_order_is_stored_as_in_the_previous_release() {
+        let order = |authority, problem: Option<&str>| Order {
+            open: Some(OpenOrder { authority, url: "u".to_owned(), key: Blob::default(), proof: None }),
+            problem: problem.map(str::to_owned),
+            ..Order::default()
+        };
+        check(
+            &order(Authority::First, None),
+            r#"{"open":{"url":"u","key":KEY},"failures":0,"problem":"","not_before":0,"is_asked_for":false}"#,
+        );
+        check(
+            &order(Authority::Fallback, Some("CAA")),
+            r#"{"open":{"url":"u#fallback","key":KEY},"failures":0,"problem":"CAA","not_before":0,"is_asked_for":false}"#,
+        );
+    }
+
+    #[test]
+    fn a_domain_is_stored_as_in_the_previous_release() {
+        let differs = |found| Dns::Differs { found, since: Timestamp(1) };
+        check(
+            &differs(DnsMismatch::Answer("no record".to_owned())),
+            r#"{"differs":{"found":"no record","since":1}}"#,
+        );
+        check(
+            &differs(DnsMismatch::UnresolvedTarget("timed out".to_owned())),
+            r#"{"differs":{"found":"unknown: timed out","since":1}}"#,
+        );
+        check(&IssuerChain { directory: None, pem: "PEM".to_owned() }, r#"{"directory":"","pem":"PEM"}"#);
+    }
+}
