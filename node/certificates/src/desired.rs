@@ -9,8 +9,8 @@ use std::{
 
 use flotilla_node_core::security::{
     app_certificates::{
-        ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, hosts_of, is_foreign,
-        kind_of, origin_of, required_hosts, targets_need_identity,
+        ACME_SUFFIX, INTERNAL_SUFFIX, host_groups, host_of_name, hosts_of, is_foreign, kind_of, origin_of,
+        required_hosts,
     },
     teams::has_certificate_for,
 };
@@ -22,6 +22,8 @@ use flotilla_proxy::certificate::{
 use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, Resource};
 use imbl::ordmap::DiffItem;
+
+use crate::migration;
 
 /// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
 pub(crate) type DesiredCertificates = BTreeMap<(String, Origin), Demand>;
@@ -298,12 +300,11 @@ pub fn blocking_host(fleet: &Fleet, node: NodeId, key: &(AppName, GenerationId))
 /// Whether an app version that has served traffic before has enough certificates to be restarted: at least one for each
 /// TLS listener, from any issuer.
 ///
-/// The issuer is not checked because the version may have been started by Flotilla 0.2, which accepted any issuer.
-/// Hosts that lack a certificate from the configured issuer wait for one, while the app's other hosts and ports are
-/// served. Version 0.4 issued no identity for auth services alone.
+/// Hosts that lack a certificate from the configured issuer wait for one, which must not stop the app's other hosts and
+/// ports.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
-        .filter(|(hosts, _)| *hosts != [client_identity(&spec.name)] || targets_need_identity(spec))
+        .filter(|(hosts, _)| !migration::may_have_served_without(spec, hosts))
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))
 }
 
@@ -404,7 +405,7 @@ pub(crate) mod tests {
         assert!(!can_resume(&fleet, &spec));
         add_certificate(&mut fleet, "*.shop.example", Origin::Internal);
         assert_eq!(waits_for(&fleet).unwrap(), "a.shop.example");
-        assert!(can_resume(&fleet, &spec), "version 0.2 served with any kind of certificate");
+        assert!(can_resume(&fleet, &spec), "any kind of certificate is enough to resume");
         assert_eq!(candidates(&fleet, "a.shop.example", Origin::Ordered).count(), 0);
         add_certificate(&mut fleet, "a.shop.example", Origin::Ordered);
         assert_eq!(waits_for(&fleet).unwrap(), "b.shop.example");

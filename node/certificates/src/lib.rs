@@ -29,6 +29,7 @@ mod handshake;
 mod import;
 mod internal;
 mod manager;
+mod migration;
 mod plan;
 mod usage;
 

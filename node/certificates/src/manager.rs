@@ -36,7 +36,7 @@ use crate::{
         self, OrderQueue, Progress,
         schedule::{Job, Schedule},
     },
-    internal,
+    internal, migration,
     plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, former_owner, jitter, plan},
     timestamp,
 };
@@ -417,7 +417,7 @@ impl Manager {
                 not_before: timestamp(info.not_before),
                 not_after: timestamp(info.not_after),
                 covers_name: info.covers(host_of_name(name)),
-                lacks_authority_key_id: info.lacks_authority_key_id,
+                needs_reissue: migration::needs_reissue(new.origin, &info),
                 renewal_window: None,
                 early_renewals: old
                     .zip(old_validity)

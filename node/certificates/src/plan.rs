@@ -37,9 +37,8 @@ pub(crate) struct CertificateValidity {
     pub(crate) not_after: Timestamp,
     /// Whether the certificate is valid for the host name under which it is stored.
     pub(crate) covers_name: bool,
-    /// Whether the certificate has no Authority Key Identifier, like those that the cluster's internal CA issued in
-    /// Flotilla 0.2.
-    pub(crate) lacks_authority_key_id: bool,
+    /// Whether it is an internal certificate that must be replaced at once, whatever its dates.
+    pub(crate) needs_reissue: bool,
     /// The certificate renewal window that the ACME CA suggests (RFC 9773), or `None` if it has not provided one.
     pub(crate) renewal_window: Option<(Timestamp, Timestamp)>,
     /// Number of consecutive earlier certificates for this host that were renewed early, in the first third of their
@@ -263,11 +262,7 @@ pub(crate) fn renewal_due(
     let time = later(now.fleet, renewal_time(host, validity).since(now.wall));
     if origin == Origin::Internal {
         // A certificate that is not valid yet was signed while a clock was ahead.
-        return if now.wall < validity.not_before || validity.lacks_authority_key_id {
-            now.fleet
-        } else {
-            time
-        };
+        return if now.wall < validity.not_before || validity.needs_reissue { now.fleet } else { time };
     }
     // Only the CA's window justifies an immediate renewal. Otherwise a clock is wrong, and the next certificate would
     // be due at once too.

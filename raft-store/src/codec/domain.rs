@@ -69,7 +69,7 @@ pub(super) mod wire {
     }
 }
 
-/// Returns `None` for no records, so that a fleet without any is encoded as in earlier versions.
+/// Returns `None` for no records, which leaves the field out.
 pub(super) fn write<'a>(all: impl Iterator<Item = (&'a Arc<str>, &'a Arc<Domain>)>) -> Option<wire::Domains> {
     let (mut issuers, mut indexes) = (Vec::new(), BTreeMap::<*const IssuerChain, u32>::new());
     let mut write_certificate = |certificate: &DomainCertificate| {

@@ -417,7 +417,7 @@ pub(super) fn renewal_due(
         not_before: certificate.not_before,
         not_after: certificate.not_after,
         covers_name: true,
-        lacks_authority_key_id: false,
+        needs_reissue: false,
         renewal_window: certificate.renewal.map(|window| (window.start, window.end)),
         early_renewals: certificate.early_renewals as usize,
     };

@@ -16,7 +16,7 @@ fn valid_for_days(days: u64) -> CertificateValidity {
         not_before: Timestamp(0),
         not_after: Timestamp(days * DAY),
         covers_name: true,
-        lacks_authority_key_id: false,
+        needs_reissue: false,
         renewal_window: None,
         early_renewals: 0,
     }
@@ -217,8 +217,8 @@ fn an_internal_certificate_that_is_not_valid_yet_is_reissued() {
 }
 
 #[test]
-fn an_internal_certificate_without_an_authority_key_identifier_is_reissued_immediately() {
-    let old = CertificateValidity { lacks_authority_key_id: true, ..valid_for_days(30) };
+fn an_internal_certificate_that_needs_a_reissue_is_signed_immediately() {
+    let old = CertificateValidity { needs_reissue: true, ..valid_for_days(30) };
     with_desired("a.test=internal").with_certificate("a.test=internal", old).on_day(0, "sign a.test");
     with_desired("a.test=internal").with_certificate("a.test=import", old).on_day(0, "");
     with_desired("a.test=acme").with_certificate("a.test=acme", old).on_day(1, "");
