@@ -124,7 +124,7 @@ pub fn import<T>(
         directory: None,
         since: Timestamp::default(),
     };
-    let change = Some(Change::Certificate(fleet.put_certificate(name.clone(), certificate)));
+    let change = Some(Change::Certificate(CertificateChange::put(name.clone(), certificate)));
     Ok((Import { name, change, warnings }, authorized))
 }
 

@@ -291,7 +291,7 @@ impl Node {
             disk_fails,
             healthy_endpoints,
             memory_footprint: self.shared.proxy.memory_footprint(),
-            certificate_files: Some(self.shared.proxy.certificate_files()),
+            certificate_files: self.shared.proxy.certificate_files(),
             ..self.upgrades.hello(&running, self.shared.proxy.workers())
         };
         let new_process = NewProcess {

@@ -102,7 +102,7 @@ fn trust_effect(change: &TrustChange) -> Option<TeamEffect> {
 fn certificate_effect(change: &CertificateChange) -> Option<TeamEffect> {
     let object = |name: &String| Object::Certificate(name.clone());
     match change {
-        CertificateChange::Put { name, .. } => Some(TeamEffect::Put(vec![object(name)])),
+        CertificateChange::LegacyPut(put) => Some(TeamEffect::Put(vec![object(&put.name)])),
         CertificateChange::PutAll { certificates } => {
             Some(TeamEffect::Put(certificates.iter().map(|(name, _)| object(name)).collect()))
         }
@@ -240,7 +240,7 @@ impl Fleet {
                 TrustChange::Refused { what, .. } => what.clone(),
             },
             Change::Certificate(change) => match change {
-                CertificateChange::Put { name, .. } => format!("put certificate {name}"),
+                CertificateChange::LegacyPut(put) => format!("put certificate {}", put.name),
                 CertificateChange::PutAll { certificates } => match &certificates[..] {
                     [(name, _)] => format!("put certificate {name}"),
                     all => format!("put {} certificates", all.len()),

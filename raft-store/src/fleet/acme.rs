@@ -305,7 +305,7 @@ mod tests {
             directory: None,
             since: Timestamp(0),
         };
-        write(&mut fleet, CertificateChange::Put { name: "shop.example".to_owned(), certificate }).unwrap();
+        write(&mut fleet, CertificateChange::put("shop.example".to_owned(), certificate)).unwrap();
         assert!(fleet.orders.is_empty(), "storing the certificate removes the order");
         assert_eq!(fleet.certificates["shop.example"].since, Timestamp(9));
     }

@@ -10,15 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp,
-    migration::wire::certificates::StoredCertificate,
+    migration::wire::certificates::{LegacyPut, StoredCertificate},
 };
 use crate::{Rejection, Reply};
 
-/// Maximum number of certificates in a cluster when they are stored one at a time, with [`CertificateChange::Put`].
-pub const CERTIFICATES_MAX: usize = 10_000;
-/// Maximum number of certificates in a cluster when they are stored with the bulk change `PutAll`. Every node holds all
-/// of them in memory.
-const BULK_CERTIFICATES_MAX: usize = 100_000;
+/// Maximum number of certificates in a cluster. Every node holds all of them in memory.
+const CERTIFICATES_MAX: usize = 100_000;
 
 /// A TLS certificate chain and its encrypted private key, as stored in the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,13 +59,14 @@ pub struct Root {
 /// A change to the cluster's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[expect(clippy::large_enum_variant, reason = "a released variant cannot be boxed")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the settings of a CA are large, and few changes exist at a time"
+)]
 pub enum CertificateChange {
-    /// Adds a certificate, or replaces the one of the same name.
-    Put {
-        name: String,
-        certificate: Certificate,
-    },
+    /// Only replayed, never proposed.
+    #[serde(rename = "put")]
+    LegacyPut(LegacyPut),
     /// Adds or replaces several certificates, each under its name.
     PutAll {
         certificates: Vec<(String, Certificate)>,
@@ -85,6 +83,13 @@ pub enum CertificateChange {
     ReplaceRoot(Root),
 }
 
+impl CertificateChange {
+    /// Adds a certificate, or replaces the one of the same name.
+    pub fn put(name: String, certificate: Certificate) -> Self {
+        Self::PutAll { certificates: vec![(name, certificate)] }
+    }
+}
+
 impl Fleet {
     /// The certificate stored under the host's exact name, or else under the wildcard name that covers the host.
     pub fn certificate_for(&self, host: &str) -> Option<&Arc<Certificate>> {
@@ -92,28 +97,18 @@ impl Fleet {
         self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
-    /// Builds the Raft command that stores one certificate. Prefers the command `Put`, which older Flotilla versions
-    /// support too. `Put` has a lower limit on the number of stored certificates, so the bulk command `PutAll` is used
-    /// once that limit is reached.
-    pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
-        match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
-            true => CertificateChange::Put { name, certificate },
-            false => CertificateChange::PutAll { certificates: vec![(name, certificate)] },
-        }
-    }
-
     pub(super) fn change_certificates(&mut self, at: LogPosition, change: &CertificateChange) -> ApplyResult {
         if self.trust.is_none() {
             return Err(certificate_rejection("the cluster is insecure (no mTLS), so it stores no keys"));
         }
         match change {
-            CertificateChange::Put { name, certificate } => {
-                self.put_certificates(at, &[(name, certificate)], CERTIFICATES_MAX)?;
+            CertificateChange::LegacyPut(LegacyPut { name, certificate }) => {
+                self.put_certificates(at, &[(name, certificate)], LegacyPut::CERTIFICATES_MAX)?;
             }
             CertificateChange::PutAll { certificates } => {
                 let certificates: Vec<_> =
                     certificates.iter().map(|(name, certificate)| (name, certificate)).collect();
-                self.put_certificates(at, &certificates, BULK_CERTIFICATES_MAX)?;
+                self.put_certificates(at, &certificates, CERTIFICATES_MAX)?;
             }
             CertificateChange::Remove { name } => {
                 if self.certificates.remove(name).is_none() {
@@ -192,15 +187,17 @@ mod tests {
 
     #[test]
     fn certificates_are_stored_by_name_and_require_a_cluster_with_mtls() {
-        let put = |chain: &str| CertificateChange::Put {
-            name: "shop".to_owned(),
-            certificate: Certificate {
-                chain: chain.to_owned(),
-                key: Blob(vec![7]),
-                origin: Origin::Imported,
-                directory: None,
-                since: Timestamp(1),
-            },
+        let put = |chain: &str| {
+            CertificateChange::put(
+                "shop".to_owned(),
+                Certificate {
+                    chain: chain.to_owned(),
+                    key: Blob(vec![7]),
+                    origin: Origin::Imported,
+                    directory: None,
+                    since: Timestamp(1),
+                },
+            )
         };
         let remove = || CertificateChange::Remove { name: "shop".to_owned() };
         let mut fleet = Fleet::default();

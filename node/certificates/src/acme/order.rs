@@ -171,7 +171,7 @@ impl AcmeClient {
         let directory = issuer_of(&fleet, Authority::Fallback).map(|_| session.settings().directory.clone());
         let certificate =
             Certificate { chain: checked.chain, key, origin: Origin::Ordered, directory, since };
-        propose(&self.replica, fleet.put_certificate(name.clone(), certificate)).await?;
+        propose(&self.replica, CertificateChange::put(name.clone(), certificate)).await?;
         if name != host {
             propose(&self.replica, CertificateChange::Order(OrderChange::Forget { host: host.to_owned() }))
                 .await?;

@@ -316,7 +316,7 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
         matches!(
             change.inner(),
             Change::Trust(TrustChange::PutSecret { .. })
-                | Change::Certificate(CertificateChange::Put { .. } | CertificateChange::PutAll { .. })
+                | Change::Certificate(CertificateChange::PutAll { .. })
         )
     };
     let changes = std::mem::take(&mut plan.changes);

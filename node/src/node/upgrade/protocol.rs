@@ -48,7 +48,7 @@ pub(super) struct Hello {
     /// All that serve, healthy or not. The new process must be able to load them.
     pub(super) serving: BTreeSet<String>,
     /// See [`flotilla_proxy::Proxy::certificate_files`].
-    pub(super) certificate_files: Option<BTreeSet<String>>,
+    pub(super) certificate_files: BTreeSet<String>,
     /// See [`flotilla_proxy::Proxy::healthy_endpoints`].
     pub(super) healthy_endpoints: Vec<u64>,
     /// See [`flotilla_proxy::Proxy::memory_footprint`].

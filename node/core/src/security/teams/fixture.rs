@@ -111,7 +111,7 @@ pub fn put_certificate(name: &str, host: &str, origin: Origin) -> Change {
         .unwrap()
         .pem();
     let certificate = Certificate { chain, key: Blob(vec![1]), origin, directory: None, since: Timestamp(0) };
-    Change::Certificate(CertificateChange::Put { name: name.to_owned(), certificate })
+    Change::Certificate(CertificateChange::put(name.to_owned(), certificate))
 }
 
 pub fn apply(spec: AppSpec) -> Change {

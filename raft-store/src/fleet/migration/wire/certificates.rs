@@ -12,6 +12,19 @@ const FALLBACK_MARK: &str = "#fallback";
 /// Begins the text of [`DnsMismatch::UnresolvedTarget`].
 const UNRESOLVED_MARK: &str = "unknown: ";
 
+/// The command with which releases up to 0.5 stored one certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LegacyPut {
+    pub(crate) name: String,
+    pub(crate) certificate: Certificate,
+}
+
+impl LegacyPut {
+    /// It was rejected beyond this number, and must be again when it is replayed.
+    pub(crate) const CERTIFICATES_MAX: usize = 10_000;
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredCertificate {
@@ -116,7 +129,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::{Dns, IssuerChain, Order};
+    use crate::{CertificateChange, Change, ClusterId, Command, Dns, Fleet, IssuerChain, Order, Trust};
 
     /// `stored` is what 0.5 writes for `value`, with `KEY` for an empty key.
     #[track_caller]
@@ -147,6 +160,32 @@ mod tests {
             &certificate("# ACME directory: a\nPEM", Origin::Imported, None),
             r##"{"chain":"# ACME directory: a\nPEM","key":KEY,"origin":"imported","since":1}"##,
         );
+    }
+
+    #[test]
+    fn an_old_put_replays_with_its_own_limit() {
+        let (name, chain, key) = ("shop".to_owned(), String::new(), Blob::default());
+        let certificate =
+            Certificate { chain, key, origin: Origin::Imported, directory: None, since: Timestamp(1) };
+        let old =
+            CertificateChange::LegacyPut(LegacyPut { name: name.clone(), certificate: certificate.clone() });
+        check(
+            &old,
+            r#"{"put":{"name":"shop","certificate":{"chain":"","key":KEY,"origin":"imported","since":1}}}"#,
+        );
+        let new = CertificateChange::put(name, certificate.clone());
+        for (stored, change, is_accepted) in
+            [(9_999, &old, true), (10_000, &old, false), (10_000, &new, true)]
+        {
+            let mut fleet = Fleet { trust: Some(Trust::default().into()), ..Fleet::default() };
+            fleet.cluster.id = ClusterId("c1".to_owned());
+            for number in 0..stored {
+                fleet.certificates.insert(format!("c{number}"), certificate.clone().into());
+            }
+            let command =
+                Command { request: None, time: Timestamp(1), change: Change::Certificate(change.clone()) };
+            assert_eq!(fleet.apply(1, &command).is_ok(), is_accepted, "{stored} {change:?}");
+        }
     }
 
     #[test]

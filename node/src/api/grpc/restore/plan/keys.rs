@@ -6,8 +6,7 @@
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
-    Blob, CERTIFICATES_MAX, Certificate, CertificateChange, Change, GrantKind, Object, OrderChange, Origin,
-    Root, TrustChange,
+    Blob, Certificate, CertificateChange, Change, GrantKind, Object, OrderChange, Origin, Root, TrustChange,
 };
 
 use super::{RestorePlanner, is_same_cluster, live_apps};
@@ -107,10 +106,7 @@ impl RestorePlanner<'_> {
             match self.reseal(&saved.key) {
                 Some(key) => {
                     let certificate = Certificate { key, ..Certificate::clone(saved) };
-                    let change = match self.fleet.certificates.len() + self.backup.certificates.len() {
-                        ..=CERTIFICATES_MAX => CertificateChange::Put { name: name.clone(), certificate },
-                        _ => CertificateChange::PutAll { certificates: vec![(name.clone(), certificate)] },
-                    };
+                    let change = CertificateChange::put(name.clone(), certificate);
                     let object = Object::Certificate(name.clone());
                     self.restore_owned(&object, GrantKind::Certificate, name, Change::Certificate(change));
                 }
