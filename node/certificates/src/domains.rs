@@ -47,7 +47,7 @@ pub struct OrderQueue {
     /// How long the CAs' limits delay the last.
     pub duration: Duration,
     /// Why a CA gets no orders at present.
-    pub pause: String,
+    pub pause: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -285,7 +285,7 @@ impl Manager {
             self.start(Task::StoreBudgets(self.ledger.budgets.clone()));
         }
         self.maintain_account(fleet);
-        let pause = self.ledger.pause(now.fleet).map(|pause| pause.reason.clone()).unwrap_or_default();
+        let pause = self.ledger.pause(now.fleet).map(|pause| pause.reason.clone());
         OrderQueue { orders: queued, duration: self.ledger.time_for(queued, now.fleet), pause }
     }
 

@@ -50,14 +50,19 @@ impl Failure {
         Self { cause, ..self }
     }
 
-    /// Whether the failed ACME order might succeed without the `replaces` field, which names the certificate being
-    /// renewed (RFC 9773 §5).
-    pub(super) fn may_be_due_to_replaces(&self) -> bool {
-        match self.cause {
-            Cause::Rejected | Cause::Unauthorized => self.retry_after.is_none(),
-            // `instant_acme` returns this error if the CA accepts the order but ignores the field.
-            Cause::Temporary => self.message.starts_with("replaces field mismatch"),
-            Cause::RateLimited | Cause::AccountInvalid | Cause::DnsCommand => false,
+    /// Converts the error of a new order that has the `replaces` field (RFC 9773 §5). Returns `None` if the order might
+    /// succeed without that field.
+    pub(super) fn unless_due_to_replaces(url: &str, error: Error) -> Option<Self> {
+        // The CA has ignored the field. `instant_acme` has no variant for that.
+        if matches!(&error, Error::Other(other) if other.to_string().starts_with("replaces field mismatch")) {
+            return None;
+        }
+        let failure = Self::from_acme_error(url, error);
+        match failure.cause {
+            Cause::Rejected | Cause::Unauthorized => failure.retry_after.is_some().then_some(failure),
+            Cause::Temporary | Cause::RateLimited | Cause::AccountInvalid | Cause::DnsCommand => {
+                Some(failure)
+            }
         }
     }
 

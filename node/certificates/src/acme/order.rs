@@ -226,11 +226,18 @@ impl AcmeClient {
             .filter(|_| subject.directory(&fleet) == Some(&settings.directory))
             .and_then(renewal_info::identifier);
         if let Some(replaced) = replaced {
-            match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
+            let unless_due_to_replaces = |error| Failure::unless_due_to_replaces(&settings.directory, error);
+            match session
+                .account
+                .new_order(&request().replaces(replaced))
+                .await
+                .map_err(unless_due_to_replaces)
+            {
                 // Retry without `replaces`: the certificate may belong to another CA or account or be replaced already,
                 // or the CA ignores the field.
-                Err(failure) if failure.may_be_due_to_replaces() => {}
-                result => return result,
+                Err(None) => {}
+                Err(Some(failure)) => return Err(failure),
+                Ok(order) => return Ok(order),
             }
         }
         session.account.new_order(&request()).await.map_err(failed)

@@ -63,7 +63,7 @@ impl<'a> Survey<'a> {
         let mut summary = v1::DomainSummary {
             queued_orders: self.queue.orders,
             queue_ms: u64::try_from(self.queue.duration.as_millis()).unwrap_or(u64::MAX),
-            pause: self.queue.pause.clone(),
+            pause: self.queue.pause.clone().unwrap_or_default(),
             ..Default::default()
         };
         for state in self.visible().map(|(.., state)| state) {
@@ -226,8 +226,7 @@ impl<'a> Survey<'a> {
             (DomainState::Ordering, _) if duration.is_zero() => "its order is about to start".to_owned(),
             (DomainState::Ordering, _) => {
                 let left = humantime::format_duration(rounded_up(*duration));
-                let cause =
-                    if pause.is_empty() { "the CA's rate limit" } else { "a CA that is down or busy" };
+                let cause = if pause.is_none() { "the CA's rate limit" } else { "a CA that is down or busy" };
                 format!("it is one of {orders} orders that wait up to {left} for {cause}")
             }
         }
