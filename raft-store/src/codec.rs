@@ -130,7 +130,7 @@ fn read_module_digest(bytes: &[u8]) -> Result<ModuleDigest, DecodeError> {
 
 /// Serializes a value as JSON. Used for types that are shared with files or other programs, or that are written too
 /// rarely to justify a protobuf form.
-fn write_json(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn write_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("all map keys serialize as strings")
 }
 

@@ -12,6 +12,7 @@ use std::{borrow::Cow, fmt};
 use super::{ApplyResult, Fleet, LogPosition, Member};
 use crate::{CertificateChange, Change, Command, Rejection, Reply, RestoreChange, TrustChange};
 
+mod issuer_note;
 mod origins;
 mod replay;
 mod sync_label;
@@ -69,6 +70,8 @@ pub enum Admission {
     Propose,
     /// It is the first apply that changes something, so this goes into the log before it.
     ProposeAfter(Box<Change>),
+    /// It goes into the log in this form, which the previous release reads.
+    ProposeAs(Box<Change>),
     /// It is an apply that would change nothing. It stays out of the log, and has this result.
     Reply(ApplyResult),
 }
@@ -115,7 +118,9 @@ impl Fleet {
             Change::ApplyApps { .. } | Change::SyncApps { .. } => self.admit_apply(command),
             Change::Finalize => self.check_may_finalize().map(|()| Admission::Propose),
             other => {
-                new_form(other).map_or(Ok(()), |what| self.check_finalized(what)).map(|()| Admission::Propose)
+                new_form(other).map_or(Ok(()), |what| self.check_finalized(what))?;
+                let old = issuer_note::write_change(&command.change);
+                Ok(old.map(Box::new).map_or(Admission::Propose, Admission::ProposeAs))
             }
         }
     }

@@ -162,7 +162,14 @@ pub enum Role {
 #[serde(deny_unknown_fields)]
 pub struct Invitation {
     pub guest: Invitee,
+    /// When it expires by the cluster's monotonic clock, which stops while no node runs.
     pub until: Timestamp,
+    /// When it expires by the wall clock, which each node checks itself. `None` if only `until` applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
+    /// The fingerprint of the CA certificate that its token pins, if it has a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<String>,
     /// How many more times the invitation for a node or user to join the cluster may be used.
     pub uses: u32,
     /// Who created the invitation for a node or user to join the cluster; for display only.
@@ -411,7 +418,7 @@ impl Blob {
 impl Invitation {
     /// Creates an invitation that only admits.
     pub fn new(guest: Invitee, until: Timestamp, uses: u32, by: String) -> Self {
-        Self { guest, until, uses, by, keys: None, parent: None }
+        Self { guest, until, expires: None, pin: None, uses, by, keys: None, parent: None }
     }
 
     pub(super) fn is_valid(&self, now: Timestamp) -> bool {

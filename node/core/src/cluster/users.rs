@@ -19,7 +19,7 @@ use crate::{
         caller::Principal,
         data_key,
         identity::digest,
-        tokens::{self, IssuerNote, require_mtls, verify_token},
+        tokens::{self, require_mtls, verify_token},
     },
 };
 
@@ -164,9 +164,7 @@ pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
     let listed = trust.invitations.iter().filter(|(_, token)| is_listed(token));
     let mut pins: Vec<_> = trust.authorities.iter().map(|ca| Token::pin_of(&ca.certificate.0)).collect();
     pins.extend(replica.credentials.require_identity()?.verifying_pins());
-    let is_stale = |token: &Invitation| {
-        IssuerNote::of(token).pin.is_some_and(|pin| pins.iter().all(|valid_pin| valid_pin != pin))
-    };
+    let is_stale = |token: &Invitation| token.pin.as_ref().is_some_and(|pin| !pins.contains(pin));
     let to_pb = |(id, invitation): (&String, &Invitation)| v1::Invitation {
         id: id.clone(),
         guest: match &invitation.guest {
@@ -184,7 +182,7 @@ pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
         },
         uses: if is_stale(invitation) { 0 } else { invitation.uses },
         until_ms: tokens::expiry(&fleet, invitation).0,
-        by: IssuerNote::of(invitation).issuer.to_owned(),
+        by: invitation.by.clone(),
     };
     Ok(listed.map(to_pb).collect())
 }

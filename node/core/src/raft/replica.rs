@@ -338,10 +338,11 @@ impl Replica {
         }
         let _guard = self.leadership.defer_transfer().await;
         let (fleet, time) = (self.fleet(), self.now());
-        let command = Command { request, time, change };
+        let mut command = Command { request, time, change };
         self.consistency.check_writable(&command.change)?;
         match fleet.admit(&command)? {
             Admission::Propose => {}
+            Admission::ProposeAs(change) => command.change = *change,
             Admission::ProposeAfter(first) => {
                 let result = self.proposer.propose(Command { request: None, time, change: *first }).await?;
                 if result.is_err() {

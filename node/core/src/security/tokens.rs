@@ -1,15 +1,7 @@
 //! Determines when invitations to join the cluster and authentication tokens expire, and which CA a token pins.
 //! Performs no I/O.
-//!
-//! [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. An invitation therefore
-//! also needs a wall-clock expiry. It is appended to the issuer's name in [`Invitation::by`]: `ann from 10.0.0.9 (until
-//! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`.
 
-use std::{
-    fmt,
-    net::IpAddr,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{net::IpAddr, time::Duration};
 
 use flotilla_api::Token;
 use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, KeyDigest, Timestamp, Trust};
@@ -26,42 +18,6 @@ use crate::error::status;
 /// Limits how many invalid tokens each client address may present per second. Above the limit, an invalid token gets a
 /// rate limit error.
 static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
-const UNTIL: &str = " (until ";
-const PIN: &str = ", CA ";
-
-/// The parsed form of [`Invitation::by`]: who issued an invitation to join the cluster, and the fingerprint of the CA
-/// certificate that the join token pins. Invitations created by Flotilla 0.2 record only the issuer.
-pub(crate) struct IssuerNote<'a> {
-    pub issuer: &'a str,
-    expires: Option<Timestamp>,
-    /// The fingerprint of the CA certificate that is pinned in the token of an invitation to join the cluster; see
-    /// [`Token::pin_of`].
-    pub pin: Option<&'a str>,
-}
-
-impl<'a> IssuerNote<'a> {
-    pub(crate) fn of(invitation: &'a Invitation) -> Self {
-        let parse = || {
-            let (issuer, rest) = invitation.by.strip_suffix(')')?.rsplit_once(UNTIL)?;
-            let (time, pin) = rest.split_once(PIN).map_or((rest, None), |(time, pin)| (time, Some(pin)));
-            let since_epoch = humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
-            Some(Self { issuer, expires: Some(add_duration(Timestamp(0), since_epoch)), pin })
-        };
-        parse().unwrap_or(Self { issuer: &invitation.by, expires: None, pin: None })
-    }
-}
-
-impl fmt::Display for IssuerNote<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // RFC 3339 ends with the year 9999.
-        const LATEST_MS: u64 = 253_402_300_799_999;
-        f.write_str(self.issuer)?;
-        let Some(expires) = self.expires else { return Ok(()) };
-        let expires = UNIX_EPOCH + Duration::from_millis(expires.0.min(LATEST_MS));
-        let pin = self.pin.map(|pin| format!("{PIN}{pin}")).unwrap_or_default();
-        write!(f, "{UNTIL}{}{pin})", humantime::format_rfc3339_millis(expires))
-    }
-}
 
 /// Creates an invitation for a node or user to join the cluster, valid for `ttl` from now. `ca` is the CA certificate
 /// that the invitation's token pins, if any.
@@ -72,11 +28,13 @@ pub fn new_invitation(
     ca: Option<&Blob>,
     now: Clocks,
 ) -> Invitation {
-    let pin = ca.map(|ca| Token::pin_of(&ca.0));
-    let note = IssuerNote { issuer, expires: Some(add_duration(now.wall, ttl)), pin: pin.as_deref() };
     let is_for_pipeline = matches!(invitee, Invitee::User { .. }) && uses > 1;
-    let invitation = Invitation::new(invitee, add_duration(now.fleet, ttl), uses, note.to_string());
-    Invitation { keys: is_for_pipeline.then(Vec::new), ..invitation }
+    Invitation {
+        expires: Some(add_duration(now.wall, ttl)),
+        pin: ca.map(|ca| Token::pin_of(&ca.0)),
+        keys: is_for_pipeline.then(Vec::new),
+        ..Invitation::new(invitee, add_duration(now.fleet, ttl), uses, issuer.to_owned())
+    }
 }
 
 /// Makes `invitation` end no later than the pipeline's token, if any, on which the access of its creator rests.
@@ -103,15 +61,15 @@ pub(crate) fn inherit(
         (None, None) => None,
     };
     let Some(id) = id else { return Ok(invitation) };
-    let (parent, note) = (trust.invitations.get(id).ok_or_else(ended)?, IssuerNote::of(&invitation));
-    let expires = note.expires.map(|own| own.min(expiry(&fleet, parent)));
-    let (by, until) = (IssuerNote { expires, ..note }.to_string(), invitation.until.min(parent.until));
-    Ok(Invitation { by, until, parent: Some(id.to_owned()), ..invitation })
+    let parent = trust.invitations.get(id).ok_or_else(ended)?;
+    let expires = invitation.expires.map(|own| own.min(expiry(&fleet, parent)));
+    let until = invitation.until.min(parent.until);
+    Ok(Invitation { until, expires, parent: Some(id.to_owned()), ..invitation })
 }
 
 /// The wall-clock time at which an invitation for a node or user to join this cluster expires.
 pub fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
-    IssuerNote::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
+    invitation.expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
 }
 
 pub fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
@@ -119,8 +77,7 @@ pub fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
 }
 
 pub(crate) fn is_unexpired(invitation: &Invitation, now: Clocks) -> bool {
-    now.fleet < invitation.until
-        && IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires)
+    now.fleet < invitation.until && invitation.expires.is_none_or(|expires| now.wall < expires)
 }
 
 /// The invitations for nodes and users to join the cluster that can be used now, by id.
@@ -133,7 +90,7 @@ pub fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&s
 pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
-        Invitee::Secret(_) | Invitee::User { .. } => IssuerNote::of(invitation).pin != newest.as_deref(),
+        Invitee::Secret(_) | Invitee::User { .. } => invitation.pin != newest,
         Invitee::Hosts(_) | Invitee::Key(_) => false,
     })
 }
@@ -195,14 +152,13 @@ mod tests {
         let (invitee, ca) = (Invitee::Secret(KeyDigest([1; 32])), Blob(vec![1]));
         let token =
             new_invitation(invitee, (1, Duration::from_secs(1)), "ann from ::1", Some(&ca), at(5_123, 100));
-        let note = IssuerNote::of(&token);
-        assert_eq!((note.issuer, note.pin), ("ann from ::1", Some(&*Token::pin_of(&ca.0))));
+        assert_eq!(token.pin, Some(Token::pin_of(&ca.0)));
         assert_eq!(expiry(&Fleet::default(), &token), Timestamp(6_123));
         assert!(is_valid(&token, at(6_122, 1_099)));
         assert!(!is_valid(&token, at(6_123, 100)), "the cluster was down");
         assert!(!is_valid(&token, at(0, 1_100)), "the wall clock was set back");
-        let legacy = Invitation { by: "ann from ::1".to_owned(), ..token };
-        assert!(is_valid(&legacy, at(6_123, 100)));
-        assert_eq!(expiry(&Fleet::default(), &legacy), Timestamp(1_100));
+        let by_fleet_clock = Invitation { expires: None, ..token };
+        assert!(is_valid(&by_fleet_clock, at(6_123, 100)));
+        assert_eq!(expiry(&Fleet::default(), &by_fleet_clock), Timestamp(1_100));
     }
 }

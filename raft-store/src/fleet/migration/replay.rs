@@ -50,8 +50,11 @@ impl Fleet {
         self.enter_level(FormatLevel::V0_5);
     }
 
-    /// Enters level 4 after the same commands as version 0.5.
+    /// Translates what a command in an old form has stored, and enters level 4 after the same commands as version 0.5.
     pub(in crate::fleet) fn record_change(&mut self, change: &Change) {
+        if matches!(change.inner(), Change::FoundCluster { .. } | Change::Trust(_)) {
+            self.read_issuer_notes();
+        }
         if !self.has_level(FormatLevel::V0_5) && enters_level_4(change.inner()) {
             self.enter_level(FormatLevel::V0_5);
         }

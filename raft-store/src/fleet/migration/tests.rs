@@ -3,8 +3,9 @@ use prost::Message as _;
 
 use super::*;
 use crate::{
-    ApplyApp, Availability, Balancer, BalancerKind, ClusterId, DeferredBalancer, ListenerHost, NodeId,
-    Outcome, Reservation, Step, Timestamp, Transition, codec, fleet::sync::FileDigest, testing::member,
+    ApplyApp, Availability, Balancer, BalancerKind, ClusterId, DeferredBalancer, Invitation, Invitee,
+    KeyDigest, ListenerHost, NodeId, Outcome, Reservation, Step, Timestamp, Transition, Trust, TrustChange,
+    codec, fleet::sync::FileDigest, testing::member,
 };
 
 const OLD: &str = "0.5.0";
@@ -45,6 +46,7 @@ impl Log {
     fn propose(&mut self, change: Change) -> Result<Reply, String> {
         match self.0.admit(&command(change.clone())).map_err(|error| error.to_string())? {
             Admission::Propose => {}
+            Admission::ProposeAs(old) => return Ok(self.replay(*old)),
             Admission::ProposeAfter(first) => drop(self.replay(*first)),
             Admission::Reply(result) => return result.map_err(|rejection| rejection.to_string()),
         }
@@ -222,4 +224,34 @@ fn only_an_event_of_0_5_takes_its_team_from_its_text() {
     assert_eq!(team(None, "sync from team shop/ci: failed").as_deref(), Some("shop"));
     assert_eq!(team(Some("bank"), "sync from team shop/ci: failed").as_deref(), Some("bank"));
     assert_eq!([team(Some(""), "sync from team shop/ci: failed"), team(None, "team shop/ci")], [None, None]);
+}
+
+#[test]
+fn the_expiry_and_the_pin_of_an_invitation_are_stored_in_the_form_of_0_5_until_the_cluster_is_finalized() {
+    for (pin, note) in [(Some("1f3a"), ", CA 1f3a"), (None, "")] {
+        let mut log = Log::new(&[OLD]);
+        log.upgrade(1);
+        log.replay(Change::Trust(TrustChange::Secure { trust: Box::new(Trust::default()) }));
+        let invitation = Invitation {
+            expires: Some(Timestamp(6_123)),
+            pin: pin.map(str::to_owned),
+            ..Invitation::new(Invitee::Secret(KeyDigest([1; 32])), Timestamp(9), 1, "ann".to_owned())
+        };
+        let invite = TrustChange::Invite { name: "join".to_owned(), invitation: invitation.clone() };
+        let invite = Change::By { who: "ann".to_owned(), change: Box::new(Change::Trust(invite)) };
+        let old_json = format!(r#""until":9,"uses":1,"by":"ann (until 1970-01-01T00:00:06.123Z{note})"}}"#);
+        let is_old = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(&old_json);
+
+        let Ok(Admission::ProposeAs(old)) = log.0.admit(&command(invite.clone())) else { panic!() };
+        assert!(is_old(codec::encode_batch(&crate::Batch(vec![command(*old.clone())]))));
+        log.propose(invite.clone()).unwrap();
+        assert_eq!(log.0.trust.as_ref().unwrap().invitations["join"], invitation);
+        assert!(is_old(codec::encode_fleet(&log.0)));
+
+        log.replay(Change::Finalize);
+        assert_eq!(log.0.admit(&command(invite)), Ok(Admission::Propose));
+        log.replay(*old);
+        assert_eq!(log.0.trust.as_ref().unwrap().invitations["join"], invitation);
+        assert!(!is_old(codec::encode_fleet(&log.0)));
+    }
 }

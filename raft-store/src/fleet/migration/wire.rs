@@ -1,12 +1,13 @@
 //! Earlier encodings of the state.
 
-use super::{Fleet, FormatLevel};
+use super::{Fleet, FormatLevel, issuer_note};
 use crate::{
     Timestamp,
     codec::{
         DecodeError,
         fleet::wire,
         restore::wire::{DeferredBalancer, NodePorts, Reservation},
+        write_json,
     },
 };
 
@@ -20,6 +21,7 @@ pub(crate) fn write_snapshot(fleet: &Fleet, snapshot: &mut wire::Fleet) {
     if fleet.is_finalized() {
         return;
     }
+    snapshot.trust = fleet.trust.as_deref().map(|trust| write_json(&issuer_note::write_trust(trust)));
     for Reservation { nodes, hosts, .. } in &mut snapshot.port_reservations {
         let as_node = |json: Vec<u8>| NodePorts {
             node: String::from_utf8_lossy(&json).into_owned(),
@@ -63,8 +65,9 @@ pub(crate) fn check_level(level: u32) -> Result<(), DecodeError> {
     }
 }
 
-/// A snapshot of 0.1 has no clock, but its events are dated by the same one.
 pub(crate) fn complete_snapshot(fleet: &mut Fleet) {
+    fleet.read_issuer_notes();
+    // A snapshot of 0.1 has no clock, but its events are dated by the same one.
     if fleet.time == Timestamp(0) {
         let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();
         fleet.time = fleet.latest_timestamp().max(events);

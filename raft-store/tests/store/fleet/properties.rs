@@ -153,6 +153,7 @@ proptest! {
             let (before, proposed) = (first.clone(), command(&first, intent.adapt(&first)));
             let entries = match first.admit(&proposed) {
                 Ok(Admission::Propose) => vec![proposed.clone()],
+                Ok(Admission::ProposeAs(change)) => vec![command(&first, *change)],
                 Ok(Admission::ProposeAfter(finalize)) => vec![command(&first, *finalize), proposed.clone()],
                 Ok(Admission::Reply(_)) | Err(_) => Vec::new(),
             };
