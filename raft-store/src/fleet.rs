@@ -78,7 +78,7 @@ pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, Rep
 pub use restore::{
     Deferral, DeferredBalancer, ListenerHost, PortReservations, PortsByNode, Reservation, RestoreChange,
 };
-pub use rollout::{Promotion, Rollout, RolloutAction, RolloutState, Step};
+pub use rollout::{Promotion, Rollout, RolloutAction, RolloutState, Step, StopReason};
 pub use scale::{Scale, ScaledBy};
 pub use security::{
     Blob, ClusterCa, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,

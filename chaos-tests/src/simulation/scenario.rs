@@ -388,7 +388,8 @@ impl Simulation {
         };
         let is_held = |app| {
             let rollout = fleet.newest_rollout(app);
-            rollout.is_some_and(|(_, rollout)| rollout.reason.contains("a rollback would stop the app"))
+            rollout
+                .is_some_and(|(_, rollout)| rollout.reason_text().contains("a rollback would stop the app"))
         };
         if fleet.apps.keys().any(is_held) {
             self.env.history.reach(RarePath::HeldRollback);

@@ -18,8 +18,8 @@ use super::{
 use crate::{
     Absence, App, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest, Controller,
     Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, PortReservations,
-    Promotion, Rollout, RolloutState, Scale, ScaledBy, SyncState, TargetSetting, Timestamp, VoterPreference,
-    WallClockOffset,
+    Promotion, Rollout, RolloutState, Scale, ScaledBy, StopReason, SyncState, TargetSetting, Timestamp,
+    VoterPreference, WallClockOffset,
     fleet::{migration, sync::FileDigest},
 };
 
@@ -282,6 +282,17 @@ pub(crate) mod wire {
         pub(crate) reason: String,
         #[prost(enumeration = "Promotion", tag = "7")]
         pub(crate) promotion: i32,
+        #[prost(enumeration = "StopReason", tag = "8")]
+        pub(crate) reason_kind: i32,
+    }
+
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+    #[repr(i32)]
+    pub(crate) enum StopReason {
+        Unset = 0,
+        PausedByUser = 1,
+        AbortedByUser = 2,
+        Failure = 3,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -727,7 +738,14 @@ impl From<&Rollout> for wire::Rollout {
             steps: steps.map(|(node, step)| command::write_node_step(*node, step)).collect(),
             started: rollout.started.0,
             progressed: rollout.progressed.0,
-            reason: rollout.reason.clone(),
+            reason: rollout.reason_text(),
+            reason_kind: match rollout.reason {
+                None => wire::StopReason::Unset,
+                Some(StopReason::PausedByUser) => wire::StopReason::PausedByUser,
+                Some(StopReason::AbortedByUser) => wire::StopReason::AbortedByUser,
+                Some(StopReason::Failure(_)) => wire::StopReason::Failure,
+            }
+            .into(),
             promotion: match rollout.promotion {
                 Promotion::AsSpecified => wire::Promotion::AsSpecified,
                 Promotion::Promoted => wire::Promotion::Promoted,
@@ -747,7 +765,13 @@ impl TryFrom<wire::Rollout> for Rollout {
             steps: rollout.steps.into_iter().map(command::read_node_step).collect::<Result<_, _>>()?,
             started: Timestamp(rollout.started),
             progressed: Timestamp(rollout.progressed),
-            reason: rollout.reason,
+            reason: match wire::StopReason::try_from(rollout.reason_kind) {
+                Ok(wire::StopReason::Unset) => migration::wire::read_stop_reason(rollout.reason),
+                Ok(wire::StopReason::PausedByUser) => Some(StopReason::PausedByUser),
+                Ok(wire::StopReason::AbortedByUser) => Some(StopReason::AbortedByUser),
+                Ok(wire::StopReason::Failure) => Some(StopReason::Failure(rollout.reason)),
+                Err(_) => return required(None, "unknown reason of a rollout"),
+            },
             promotion: match wire::Promotion::try_from(rollout.promotion) {
                 Ok(wire::Promotion::AsSpecified) => Promotion::AsSpecified,
                 Ok(wire::Promotion::Promoted) => Promotion::Promoted,

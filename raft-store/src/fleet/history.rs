@@ -86,9 +86,9 @@ impl Fleet {
             ..self.clone()
         };
         state.cluster.format_level = 0;
-        for (key, rollout) in self.rollouts.iter().filter(|(_, rollout)| !rollout.reason.is_empty()) {
+        for (key, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.reason.is_some()) {
             let mut rollout = rollout.clone();
-            Arc::make_mut(&mut rollout).reason.clear();
+            Arc::make_mut(&mut rollout).reason = None;
             state.rollouts.insert(key.clone(), rollout);
         }
         // The code of a module is verified against its digest whenever it is loaded.

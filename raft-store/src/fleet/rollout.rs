@@ -3,7 +3,7 @@
 //! The rollout coordinator on the leader decides when a node counts as ready and when to roll back. This module only
 //! applies those decisions as Raft commands, and rejects a command as stale if it no longer matches the cluster state.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use flotilla_spec::AppName;
 
@@ -11,9 +11,6 @@ use super::{
     Desired, Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp, assignment::stale,
 };
 use crate::Rejection;
-
-const PAUSED_BY_USER: &str = "paused by a user";
-const ABORTED_BY_USER: &str = "aborted by a user";
 
 /// The transition of an app from one config generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,11 +24,20 @@ pub struct Rollout {
     pub started: Timestamp,
     /// When a node last made progress in the rollout. The spec's `progress_deadline` is measured from this time.
     pub progressed: Timestamp,
-    /// Why the rollout failed, paused or rolled back; empty otherwise.
-    pub reason: String,
+    /// Why the rollout failed, paused or rolled back.
+    pub reason: Option<StopReason>,
     /// How far a user has manually advanced (promoted) the rollout: not at all, past its wait for approval, or fully,
     /// which also skips canary analysis.
     pub promotion: Promotion,
+}
+
+/// Why a rollout has stopped moving forward.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    PausedByUser,
+    AbortedByUser,
+    /// The cluster has stopped it. The text is only for display.
+    Failure(String),
 }
 
 /// How far a user has manually promoted a rollout: not at all, past its wait for approval, or fully, which skips canary
@@ -121,16 +127,31 @@ pub enum Step {
     },
 }
 
+impl fmt::Display for StopReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::PausedByUser => "paused by a user",
+            Self::AbortedByUser => "aborted by a user",
+            Self::Failure(text) => text,
+        })
+    }
+}
+
 impl Rollout {
     /// Whether the rollout was paused or aborted by a user, and not because it failed.
     pub fn is_stopped_by_user(&self) -> bool {
-        [PAUSED_BY_USER, ABORTED_BY_USER].contains(&self.reason.as_str())
+        matches!(self.reason, Some(StopReason::PausedByUser | StopReason::AbortedByUser))
+    }
+
+    /// The reason for display; empty if there is none.
+    pub fn reason_text(&self) -> String {
+        self.reason.as_ref().map(StopReason::to_string).unwrap_or_default()
     }
 
     pub(super) fn new(from: Option<GenerationId>, steps: BTreeMap<NodeId, Step>, time: Timestamp) -> Self {
         let state = RolloutState::Progressing;
         let promotion = Promotion::default();
-        Self { from, state, steps, started: time, progressed: time, reason: String::new(), promotion }
+        Self { from, state, steps, started: time, progressed: time, reason: None, promotion }
     }
 }
 
@@ -322,7 +343,7 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let from = self.rollout_in_state(RolloutState::Progressing, app, generation)?.from;
-        self.begin_rollback(at, app, generation, from, reason);
+        self.begin_rollback(at, app, generation, from, &StopReason::Failure(reason.to_owned()));
         Ok(())
     }
 
@@ -332,7 +353,7 @@ impl Fleet {
         app: &AppName,
         generation: GenerationId,
         from: Option<GenerationId>,
-        reason: &str,
+        reason: &StopReason,
     ) {
         self.set_generation_state(app, generation, GenerationState::Failed);
         self.set_reason(app, generation, reason);
@@ -391,8 +412,8 @@ impl Fleet {
             );
             return Ok(());
         }
-        let reason = format!("{}; during the rollback: {missing}", rollout.reason);
-        self.set_reason(app, generation, &reason);
+        let reason = format!("{}; during the rollback: {missing}", rollout.reason_text());
+        self.set_reason(app, generation, &StopReason::Failure(reason));
         self.finish_rollout(app, generation, RolloutState::Failed);
         self.record_event(
             at,
@@ -417,11 +438,11 @@ impl Fleet {
         if self.rollout_in_state(RolloutState::RollingBack, app, generation).is_err() {
             self.rollout_in_state(RolloutState::Progressing, app, generation)?;
         }
-        self.set_paused(at, app, generation, reason);
+        self.set_paused(at, app, generation, &StopReason::Failure(reason.to_owned()));
         Ok(())
     }
 
-    fn set_paused(&mut self, at: LogPosition, app: &AppName, generation: GenerationId, reason: &str) {
+    fn set_paused(&mut self, at: LogPosition, app: &AppName, generation: GenerationId, reason: &StopReason) {
         self.set_reason(app, generation, reason);
         self.set_rollout_state(app, generation, RolloutState::Paused);
         self.record_event(
@@ -457,7 +478,7 @@ impl Fleet {
                 return reject("its last rollout has ended");
             }
             (RolloutAction::Pause, RolloutState::Progressing) => {
-                self.set_paused(at, app, generation, PAUSED_BY_USER);
+                self.set_paused(at, app, generation, &StopReason::PausedByUser);
             }
             (RolloutAction::Pause | RolloutAction::Promote { .. }, RolloutState::RollingBack) => {
                 return reject("it is already rolling back");
@@ -477,7 +498,7 @@ impl Fleet {
                 self.resume_rollout(at, app, generation)
             }
             (RolloutAction::Abort, RolloutState::Progressing | RolloutState::Paused) => {
-                self.begin_rollback(at, app, generation, from, ABORTED_BY_USER);
+                self.begin_rollback(at, app, generation, from, &StopReason::AbortedByUser);
             }
             (RolloutAction::Pause, RolloutState::Paused)
             | (RolloutAction::Resume, RolloutState::Progressing | RolloutState::RollingBack)
@@ -513,7 +534,7 @@ impl Fleet {
         rollout.state = if is_rolling_back { RolloutState::RollingBack } else { RolloutState::Progressing };
         rollout.progressed = at.time;
         if !is_rolling_back {
-            rollout.reason.clear();
+            rollout.reason = None;
             rollout.steps.values_mut().for_each(|step| step.restart(at.time));
         }
         self.record_event(
@@ -616,9 +637,9 @@ impl Fleet {
         }
     }
 
-    fn set_reason(&mut self, app: &AppName, generation: GenerationId, reason: &str) {
+    fn set_reason(&mut self, app: &AppName, generation: GenerationId, reason: &StopReason) {
         if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation)) {
-            Arc::make_mut(rollout).reason = reason.to_owned();
+            Arc::make_mut(rollout).reason = Some(reason.clone());
         }
     }
 }

@@ -53,7 +53,7 @@ fn ended_ago(fleet: &Fleet, app: &AppName, id: GenerationId, now: Timestamp) -> 
             Some(now.since(later.find(|it| it.state == RolloutState::Completed)?.progressed))
         }
         // It had been stopped, or no page of it is open.
-        RolloutState::Superseded if !rollout.reason.is_empty() || !rollout.steps.values().any(has_served) => {
+        RolloutState::Superseded if rollout.reason.is_some() || !rollout.steps.values().any(has_served) => {
             Some(NEVER_KEPT)
         }
         RolloutState::Superseded => Some(now.since(later.find(|it| it.state.is_finished())?.progressed)),

@@ -159,14 +159,13 @@ impl<'a> AppAssessment<'a> {
     }
 
     /// Explains why no node serves the app.
-    pub(super) fn down_reason(&self) -> &str {
-        let failed_rollout =
-            self.rollout.filter(|rollout| self.app.serving.is_none() && !rollout.reason.is_empty());
-        match (self.reported().next(), failed_rollout) {
-            (Some(instance), _) => &instance.reason,
-            (None, _) if !self.instances.is_empty() => "none of its nodes is running",
-            (None, Some(rollout)) => &rollout.reason,
-            (None, None) => "no node is eligible for it",
+    pub(super) fn down_reason(&self) -> String {
+        let first_rollout = self.rollout.filter(|_| self.app.serving.is_none());
+        match (self.reported().next(), first_rollout.and_then(|rollout| rollout.reason.as_ref())) {
+            (Some(instance), _) => instance.reason.clone(),
+            (None, _) if !self.instances.is_empty() => "none of its nodes is running".to_owned(),
+            (None, Some(reason)) => reason.to_string(),
+            (None, None) => "no node is eligible for it".to_owned(),
         }
     }
 
@@ -187,7 +186,7 @@ impl<'a> AppAssessment<'a> {
             _ if !self.has_leader => (AppHealthState::Unknown, NO_LEADER.to_owned()),
             _ if self.suspension.pause.is_some() => (AppHealthState::Paused, String::new()),
             _ if self.suspension.maintenance.is_some() => (AppHealthState::Maintenance, String::new()),
-            _ if self.is_down() => (AppHealthState::Down, self.down_reason().to_owned()),
+            _ if self.is_down() => (AppHealthState::Down, self.down_reason()),
             Some(instance) => (AppHealthState::Degraded, format!("{}: {}", instance.node, instance.reason)),
             None if nodes_serving > 0 => match expired.of(self.name) {
                 Some(certificate) => {

@@ -107,7 +107,7 @@ fn of_instances<'a>(app: &AppAssessment<'a>) -> Vec<Occurrence<'a>> {
         }
     };
     if is_down && !is_explained {
-        all.push(occurrence(app.down_reason(), None));
+        all.push(occurrence(&app.down_reason(), None));
     }
     all
 }
@@ -117,8 +117,9 @@ fn of_rollout<'a>(
     app: &AppAssessment<'_>,
     rollout: &Rollout,
 ) -> Option<Occurrence<'a>> {
+    let reasons = rollout.reason_text();
     // If nodes failed for different reasons, the first one stands for the others.
-    let reason = rollout.reason.split("; node").next().unwrap_or_default();
+    let reason = reasons.split("; node").next().unwrap_or_default();
 
     let start = input.waiting.partition_point(|waiting| waiting.app().as_str() < app.name);
     let mut waiting = input.waiting[start..].iter().take_while(|waiting| waiting.app().as_str() == app.name);

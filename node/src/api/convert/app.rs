@@ -145,7 +145,7 @@ pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedA
         None => "has no earlier version to roll back to".to_owned(),
         Some(serving) => format!("{rolled_back} to {}", fleet.version_name(name, serving)),
     };
-    let reason = migration::with_versions(fleet, name, &rollout.reason);
+    let reason = migration::with_versions(fleet, name, &rollout.reason_text());
     let message = format!("the last apply failed: version {version} of {name} {outcome} ({reason})");
     Some(v1::FailedApply { version, reason, message })
 }

@@ -47,7 +47,7 @@ pub(crate) fn rollout_to_pb(
         to: generation.0,
         state: rollout_state_to_pb(rollout.state).into(),
         finished,
-        reason: migration::with_versions(fleet, app, &rollout.reason),
+        reason: migration::with_versions(fleet, app, &rollout.reason_text()),
         started_ms: began.0,
         progressed_ms: began.0 + progressed,
         steps: steps_to_pb(fleet, rollout, &key, reports),

@@ -4,8 +4,8 @@ use prost::Message as _;
 use super::*;
 use crate::{
     ApplyApp, Availability, Balancer, BalancerKind, ClusterId, DeferredBalancer, Invitation, Invitee,
-    KeyDigest, ListenerHost, NodeId, Outcome, Reservation, Step, Timestamp, Transition, Trust, TrustChange,
-    codec, fleet::sync::FileDigest, testing::member,
+    KeyDigest, ListenerHost, NodeId, Outcome, Reservation, Step, StopReason, Timestamp, Transition, Trust,
+    TrustChange, codec, fleet::sync::FileDigest, testing::member,
 };
 
 const OLD: &str = "0.5.0";
@@ -253,5 +253,24 @@ fn the_expiry_and_the_pin_of_an_invitation_are_stored_in_the_form_of_0_5_until_t
         log.replay(*old);
         assert_eq!(log.0.trust.as_ref().unwrap().invitations["join"], invitation);
         assert!(!is_old(codec::encode_fleet(&log.0)));
+    }
+}
+
+#[test]
+fn only_a_rollout_of_0_5_takes_the_kind_of_its_reason_from_its_text() {
+    let failure = |text: &str| Some(StopReason::Failure(text.to_owned()));
+    for (reason, from_text) in [
+        (None, None),
+        (Some(StopReason::PausedByUser), Some(StopReason::PausedByUser)),
+        (Some(StopReason::AbortedByUser), Some(StopReason::AbortedByUser)),
+        (failure("no progress"), failure("no progress")),
+        (failure("paused by a user"), Some(StopReason::PausedByUser)),
+        (failure(""), None),
+    ] {
+        let rollout = crate::Rollout { reason, ..crate::Rollout::new(None, [].into(), Timestamp(1)) };
+        let stored: codec::fleet::wire::Rollout = (&rollout).into();
+        let old = codec::fleet::wire::Rollout { reason_kind: 0, ..stored.clone() };
+        assert_eq!(crate::Rollout::try_from(stored), Ok(rollout));
+        assert_eq!(crate::Rollout::try_from(old).unwrap().reason, from_text);
     }
 }

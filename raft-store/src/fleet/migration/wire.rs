@@ -2,7 +2,7 @@
 
 use super::{Fleet, FormatLevel, issuer_note};
 use crate::{
-    Timestamp,
+    StopReason, Timestamp,
     codec::{
         DecodeError,
         fleet::wire,
@@ -56,6 +56,16 @@ pub(crate) fn read_team(team: Option<String>, source: &str) -> Option<String> {
 
 pub(crate) fn read_event_team(team: Option<String>, message: &str) -> Option<String> {
     read_team(team, message.strip_prefix("sync from ").unwrap_or_default())
+}
+
+/// Up to 0.5, the reason of a rollout is only a text.
+pub(crate) fn read_stop_reason(text: String) -> Option<StopReason> {
+    match text.as_str() {
+        "" => None,
+        "paused by a user" => Some(StopReason::PausedByUser),
+        "aborted by a user" => Some(StopReason::AbortedByUser),
+        _ => Some(StopReason::Failure(text)),
+    }
 }
 
 pub(crate) fn check_level(level: u32) -> Result<(), DecodeError> {

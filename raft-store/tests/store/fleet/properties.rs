@@ -50,7 +50,7 @@ fn relevant_to(node: NodeId, fleet: &Fleet) -> Fleet {
         steps: Default::default(),
         started: Timestamp(0),
         progressed: Timestamp(0),
-        reason: String::new(),
+        reason: None,
         promotion: Default::default(),
     };
     Fleet {

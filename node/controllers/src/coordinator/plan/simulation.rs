@@ -666,7 +666,7 @@ fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back() {
             }
             let (_, rollout) = simulation.log.fleet.newest_rollout(&key.0).unwrap();
             assert!(
-                rollout.reason.contains("5xx"),
+                rollout.reason_text().contains("5xx"),
                 "{strategy}, {good_seconds} s, {is_healthy}: {rollout:?}"
             );
             rollbacks += 1;
@@ -691,7 +691,7 @@ fn default_rollout(nodes: usize) -> (Duration, usize) {
             if rollout.state == RolloutState::Completed {
                 break;
             }
-            assert_eq!(rollout.state, RolloutState::Progressing, "{}", rollout.reason);
+            assert_eq!(rollout.state, RolloutState::Progressing, "{:?}", rollout.reason);
             let shifting =
                 rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
             widest = widest.max(shifting.count());
