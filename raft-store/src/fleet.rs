@@ -69,7 +69,7 @@ pub use issuance::{Budget, Budgets, Issuance, IssuanceChange, Pause, PauseScope}
 pub use liveness::{Absence, Presence};
 pub use member::{Availability, Member, VoterPreference};
 use migration::Rule;
-pub use migration::{Admission, PREVIOUS_RELEASE, TooNew, describe_new_key};
+pub use migration::{Admission, PREVIOUS_RELEASE, TooNew, describe_new_key, is_supported_release};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
 pub use port::{PortId, PortOwners};
 pub use purge::{CachePurge, CachePurges};

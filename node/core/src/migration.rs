@@ -1,19 +1,13 @@
 //! Refuses nodes that are older than the previous release, and translates the reports of that one. Performs no I/O.
 
 use flotilla_api::v1::{self, generation_report::Obstacle, target_report::Failure};
+use flotilla_raft_store::{PREVIOUS_RELEASE, is_supported_release};
 
 use crate::error::ApiError;
 
-/// The oldest release that works beside this one, as its major and minor version.
-const OLDEST_SUPPORTED: (u64, u64) = (0, 5);
-
 /// Fails if `version` is too old to be a peer, or the other process of a hot restart. `who` runs that version.
 pub fn check_version(who: &str, version: &str) -> Result<(), ApiError> {
-    let mut numbers = version.split(['.', '-', '+']).map_while(|number| number.parse::<u64>().ok());
-    if numbers.next().zip(numbers.next()) >= Some(OLDEST_SUPPORTED) {
-        return Ok(());
-    }
-    Err(too_old(&format!("{who} runs {version}")))
+    if is_supported_release(version) { Ok(()) } else { Err(too_old(&format!("{who} runs {version}"))) }
 }
 
 /// Fails if `report` is from a node that is too old. It names no version, but only 0.5 and later report their checks.
@@ -28,8 +22,8 @@ pub fn check_report_reply(reply: &v1::ReportReply) -> Result<(), ApiError> {
 }
 
 fn too_old(what: &str) -> ApiError {
-    let ((major, minor), own) = (OLDEST_SUPPORTED, env!("CARGO_PKG_VERSION"));
-    ApiError::TooOld(format!("{what}, but {own} works only with {major}.{minor} or later"))
+    let own = env!("CARGO_PKG_VERSION");
+    ApiError::TooOld(format!("{what}, but {own} works only with {PREVIOUS_RELEASE} or later"))
 }
 
 /// Derives the kind of an obstacle from the report of a 0.5 node, which has only a text.

@@ -52,6 +52,11 @@ impl FormatLevel {
     }
 }
 
+/// Whether a process of the release `version` works beside this one.
+pub fn is_supported_release(version: &str) -> bool {
+    FormatLevel::of(version) >= FormatLevel::PREVIOUS
+}
+
 /// Why a change must wait for an upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
@@ -162,11 +167,12 @@ impl Fleet {
     /// The name and the version of each member that must be upgraded before the cluster can be finalized, also if it is
     /// down.
     pub fn outdated_members(&self) -> Vec<(String, String)> {
+        if self.is_finalized() {
+            return Vec::new();
+        }
         let members = self.current_members().map(|(_, member)| member);
         members
-            .filter(|member| {
-                !self.is_finalized() && FormatLevel::of(&member.binary_version) < FormatLevel::NEWEST
-            })
+            .filter(|member| FormatLevel::of(&member.binary_version) < FormatLevel::NEWEST)
             .map(|member| (member.name.clone(), member.binary_version.clone()))
             .collect()
     }

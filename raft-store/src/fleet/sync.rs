@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotilla_spec::{AppName, AppSpec, SYNC_LABEL};
 
-use super::{App, Fleet, RolloutState, migration, spec_digest};
+use super::{App, Fleet, migration, spec_digest};
 
 /// What the cluster remembers about an app that sync has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +46,8 @@ impl Fleet {
     /// The app's sync state, including the outcome of its latest rollout.
     pub fn sync_state(&self, app: &App) -> Option<SyncState> {
         let SyncState { sent, held } = app.sync?;
-        let is_rolled_back = held || self.is_reverted(app) && FileDigest::of(&app.spec) == sent;
-        Some(SyncState { sent, held: is_rolled_back && FileDigest::of(self.spec_in_effect(app)) != sent })
+        let is_rolled_back = held || self.has_failed_apply(app) && FileDigest::of(&app.spec) == sent;
+        Some(SyncState { sent, held: is_rolled_back && FileDigest::of(self.current_spec(app)) != sent })
     }
 
     /// The sync state that the app has once `author` has made `spec` its latest version.
@@ -69,17 +69,5 @@ impl Fleet {
         if let Some(app) = self.apps.get(name).filter(|app| app.sync != sync) {
             self.apps.insert(name.clone(), Arc::new(App { sync, ..App::clone(app) }));
         }
-    }
-
-    /// Whether the app's latest version has failed, or is being rolled back.
-    pub(super) fn is_reverted(&self, app: &App) -> bool {
-        let rollout = self.rollouts.get(&(app.spec.name.clone(), app.wanted));
-        self.has_failed_apply(app)
-            || rollout.is_some_and(|rollout| rollout.state == RolloutState::RollingBack)
-    }
-
-    /// The latest spec, or the one to which its rollout returns.
-    pub(super) fn spec_in_effect<'a>(&'a self, app: &'a App) -> &'a AppSpec {
-        self.serving_spec(app).filter(|_| self.is_reverted(app)).unwrap_or(&app.spec)
     }
 }

@@ -29,7 +29,7 @@ impl Fleet {
         for (name, app) in self.apps.clone() {
             // Sync left no label in a spec that was already applied, so any app may be one of its own. But it gets an
             // attempt with a spec that has failed for a user.
-            if !app.deleted && (is_synced(&app) || !self.is_reverted(&app)) {
+            if !app.deleted && (is_synced(&app) || !self.has_failed_apply(&app)) {
                 let sync =
                     Some(SyncState { sent: origin(last_applied(&app)), held: self.has_held_label(&app) });
                 self.apps.insert(name, Arc::new(App { sync, ..App::clone(&app) }));
@@ -38,7 +38,7 @@ impl Fleet {
     }
 
     fn has_held_label(&self, app: &App) -> bool {
-        let (in_effect, sent) = (self.spec_in_effect(app), origin(last_applied(app)));
+        let (in_effect, sent) = (self.current_spec(app), origin(last_applied(app)));
         let is_marked = in_effect.labels.get(LABEL).is_some_and(|label| label.ends_with("held"));
         (is_marked || origin(in_effect) != sent) && FileDigest::of(in_effect) != sent
     }
