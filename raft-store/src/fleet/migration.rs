@@ -10,14 +10,16 @@
 use std::{borrow::Cow, fmt};
 
 use super::{ApplyResult, Fleet, LogPosition, Member};
-use crate::{CertificateChange, Change, Command, Rejection, Reply, RestoreChange, TrustChange};
+use crate::{Change, Command, Rejection, Reply};
 
+mod form;
 mod issuer_note;
 mod origins;
 mod replay;
 mod sync_label;
 pub(crate) mod wire;
 
+use form::Form;
 pub use origins::describe_new_key;
 pub(super) use replay::Rule;
 pub(super) use sync_label::LABEL as SYNC_STATE_LABEL;
@@ -119,11 +121,11 @@ impl Fleet {
         if self.is_finalized() {
             return Ok(Admission::Propose);
         }
-        match command.change.inner() {
-            Change::ApplyApps { .. } | Change::SyncApps { .. } => self.admit_apply(command),
-            Change::Finalize => self.check_may_finalize().map(|()| Admission::Propose),
-            other => {
-                new_form(other).map_or(Ok(()), |what| self.check_finalized(what))?;
+        match Form::of(&command.change) {
+            Form::Apply => self.admit_apply(command),
+            Form::Finalize => self.check_may_finalize().map(|()| Admission::Propose),
+            Form::New(what) => self.check_finalized(what).map(|()| Admission::Propose),
+            Form::Old => {
                 let old = issuer_note::write_change(&command.change);
                 Ok(old.map(Box::new).map_or(Admission::Propose, Admission::ProposeAs))
             }
@@ -220,26 +222,6 @@ impl Fleet {
     fn supported_level(&self) -> FormatLevel {
         let levels = self.current_members().map(|(_, member)| FormatLevel::of(&member.binary_version));
         levels.min().unwrap_or(FormatLevel::V0_1)
-    }
-}
-
-/// Names a change, other than an apply, that the previous release could not replay.
-fn new_form(change: &Change) -> Option<&'static str> {
-    const RESTORE: &str = "a restore";
-    const PIPELINE_TOKEN: &str = "a change of a pipeline's token";
-    match change {
-        Change::RestoreApps { .. }
-        | Change::Restore(RestoreChange::DeferBalancer { .. } | RestoreChange::PrependVersion { .. })
-        | Change::Certificate(CertificateChange::ReplaceRoot(_))
-        | Change::Trust(TrustChange::RestoreUsers { .. }) => Some(RESTORE),
-        Change::Restore(RestoreChange::ReservePorts { apps }) => {
-            apps.values().any(|reserved| !reserved.hosts.is_empty()).then_some(RESTORE)
-        }
-        Change::Trust(TrustChange::RevokeToken { .. }) => Some(PIPELINE_TOKEN),
-        Change::Trust(TrustChange::Invite { invitation, .. }) => {
-            (invitation.keys.is_some() || invitation.parent.is_some()).then_some(PIPELINE_TOKEN)
-        }
-        _ => None,
     }
 }
 
