@@ -14,9 +14,8 @@ impl Proxy {
         files
     }
 
-    /// Fails if one of the old process's [`Proxy::certificate_files`] exists but cannot be loaded. `None` stands for all
-    /// that have a separate key file.
-    pub fn check_certificate_files(&self, served: Option<&BTreeSet<String>>) -> Result<(), String> {
+    /// Fails if one of the old process's [`Proxy::certificate_files`] exists but cannot be loaded.
+    pub fn check_certificate_files(&self, served: &BTreeSet<String>) -> Result<(), String> {
         let ports = self.0.state().reloadables().tls;
         ports.iter().try_for_each(|tls| tls.current().directory().check(served))
     }

@@ -28,7 +28,6 @@ pub(crate) struct DirectoryFiles {
 struct Failure {
     error: String,
     is_keyless: bool,
-    has_key_file: bool,
 }
 
 impl DirectoryFiles {
@@ -42,9 +41,8 @@ impl DirectoryFiles {
     }
 
     /// See [`crate::Proxy::check_certificate_files`].
-    pub(crate) fn check(&self, served: Option<&BTreeSet<String>>) -> Result<(), String> {
-        let lost =
-            self.failed.iter().find(|(path, it)| served.map_or(it.has_key_file, |all| all.contains(*path)));
+    pub(crate) fn check(&self, served: &BTreeSet<String>) -> Result<(), String> {
+        let lost = self.failed.iter().find(|(path, _)| served.contains(*path));
         lost.map_or(Ok(()), |(_, it)| {
             Err(format!("failed to load a certificate that is in use: {}", it.error))
         })
@@ -59,13 +57,13 @@ pub(super) fn load(
     let (mut entries, mut directory) = (Vec::new(), DirectoryFiles::default());
     for location in files::find(config)? {
         let loaded = load_one(location.clone());
-        let CertificateLocation::Files { chain, key, is_optional: true, .. } = &location else {
+        let CertificateLocation::Files { chain, is_optional: true, .. } = &location else {
             entries.push(loaded?);
             continue;
         };
         let path = chain.with_extension("").display().to_string();
         let entry = loaded.map(Some).unwrap_or_else(|error| {
-            let failure = Failure { error, is_keyless: location.is_keyless(), has_key_file: key.is_some() };
+            let failure = Failure { error, is_keyless: location.is_keyless() };
             directory.failed.insert(path.clone(), failure);
             previous?.served.get(&path).cloned()
         });

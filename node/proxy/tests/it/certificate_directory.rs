@@ -60,7 +60,7 @@ async fn a_broken_file_costs_no_host_its_certificate() {
         running.reload_files().await;
         let restarted = start(directory).await;
         assert_eq!((&hosts(&running), &hosts(&restarted)), (&served, &valid), "step {step}, change {change}");
-        let reload = restarted.check_certificate_files(Some(&running.certificate_files()));
+        let reload = restarted.check_certificate_files(&running.certificate_files());
         assert_eq!(reload.is_ok(), served == valid, "step {step}: {reload:?}");
         restarted.shutdown(TIMEOUT).await;
     }

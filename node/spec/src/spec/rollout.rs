@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::table::{OFF, Table, days, millis, secs};
 
@@ -13,10 +13,8 @@ pub struct Rollout {
     #[setting(or = r#""canary", "blue_green", "all_at_once""#)]
     pub strategy: RolloutStrategy,
     /// Nodes that are updated at a time; auto = one, then 25%.
-    ///
-    /// It holds a [`MaxParallel`], which `into()` encodes and [`Rollout::parallelism`] decodes.
-    #[setting(read = read_max_parallel, write = write_max_parallel, or = r#"3, "10%""#)]
-    pub max_parallel: u32,
+    #[setting(or = r#"3, "10%""#)]
+    pub max_parallel: MaxParallel,
     /// Nodes that go through the steps first; 0 = the default of the strategy.
     #[setting(range = 0..=10_000)]
     pub canary: u32,
@@ -55,8 +53,7 @@ pub struct Rollout {
     pub abort_on: AbortOn,
 }
 
-/// How many nodes a rollout updates at the same time.  [`Rollout::max_parallel`] stores it in a `u32`: 0 is `Auto`, the
-/// highest 256 values are percentages, and all others are numbers of nodes.
+/// How many nodes a rollout updates at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MaxParallel {
     /// The rollout updates one node first, then a quarter of the app's nodes at a time.
@@ -65,42 +62,6 @@ pub enum MaxParallel {
     Nodes(u32),
     /// The percentage of the app's nodes to update at a time, rounded down, but at least one node.
     Percent(u8),
-}
-
-impl MaxParallel {
-    /// Base value for encoding a rollout's `max_parallel` setting (how many nodes update at once) as a `u32` when it is
-    /// a percentage. N percent is encoded as this base plus N.
-    pub(crate) const PERCENT_BASE: u32 = u32::MAX - 255;
-}
-
-impl From<u32> for MaxParallel {
-    fn from(encoded: u32) -> Self {
-        match encoded {
-            0 => Self::Auto,
-            1..Self::PERCENT_BASE => Self::Nodes(encoded),
-            Self::PERCENT_BASE.. => Self::Percent(encoded.to_le_bytes()[0]),
-        }
-    }
-}
-
-impl From<MaxParallel> for u32 {
-    fn from(value: MaxParallel) -> Self {
-        match value {
-            MaxParallel::Auto => 0,
-            // Zero nodes must fail validation, not turn into `Auto`.
-            MaxParallel::Nodes(0) => MaxParallel::PERCENT_BASE,
-            MaxParallel::Nodes(nodes) => nodes.min(MaxParallel::PERCENT_BASE - 1),
-            MaxParallel::Percent(percent) => MaxParallel::PERCENT_BASE + Self::from(percent),
-        }
-    }
-}
-
-fn write_max_parallel(encoded: &u32) -> MaxParallel {
-    MaxParallel::from(*encoded)
-}
-
-fn read_max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
-    MaxParallel::deserialize(deserializer).map(u32::from)
 }
 
 /// Order in which nodes switch to an app's new config generation during a rollout.
@@ -141,11 +102,6 @@ pub struct AbortOn {
 }
 
 impl Rollout {
-    /// Returns how many nodes a rollout updates at the same time, decoded from `max_parallel`.
-    pub fn parallelism(&self) -> MaxParallel {
-        self.max_parallel.into()
-    }
-
     /// Returns the number of canary nodes, which switch to the new generation before all others.
     pub fn canaries(&self) -> u32 {
         match self.strategy {

@@ -14,7 +14,7 @@ const MAX_STEPS: usize = 100;
 
 pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Findings) {
     let Rollout { min_healthy, min_healthy_targets, progress_deadline, .. } = rollout;
-    max_parallel(rollout.parallelism(), findings);
+    max_parallel(rollout.max_parallel, findings);
     rollout.check_ranges("rollout", findings);
     rollout.abort_on.check_ranges("rollout.abort_on", findings);
     if progress_deadline <= min_healthy {
@@ -44,8 +44,6 @@ fn max_parallel(value: MaxParallel, findings: &mut Findings) {
     match value {
         MaxParallel::Auto | MaxParallel::Percent(1..=100) => {}
         MaxParallel::Nodes(nodes) => findings.check_range(path, nodes, 1..=10_000),
-        // Zero nodes and zero percent have the same encoding.
-        MaxParallel::Percent(0) => findings.check_range(path, 0, 1..=10_000),
         MaxParallel::Percent(percent) => {
             findings.add(path, OUT_OF_RANGE, format!("`{path}` must be from 1% to 100%, not {percent}%"));
         }

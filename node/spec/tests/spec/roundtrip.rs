@@ -399,7 +399,12 @@ fn rollout() -> impl Strategy<Value = Rollout> {
     let abort_on = (any::<u32>(), duration(), any::<u32>());
     let abort_on =
         abort_on.prop_map(|(error_percent, p99, min_requests)| AbortOn { error_percent, p99, min_requests });
-    let counts = (any::<u32>(), any::<u32>(), any::<u32>(), collection::vec(any::<u8>(), 0..4));
+    let parallel = prop_oneof![
+        Just(MaxParallel::Auto),
+        any::<u32>().prop_map(MaxParallel::Nodes),
+        any::<u8>().prop_map(MaxParallel::Percent)
+    ];
+    let counts = (parallel, any::<u32>(), any::<u32>(), collection::vec(any::<u8>(), 0..4));
     let rest = (strategy, any::<bool>(), any::<bool>(), abort_on);
     (counts, durations, rest).prop_map(|(counts, durations, rest)| {
         let (max_parallel, min_healthy_targets, canary, steps) = counts;

@@ -115,7 +115,7 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
     let rollout = &record.spec.rollout;
     let nodes = |count: u32| if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
     let placed = fleet.rollouts.get(&(app.clone(), generation)).map_or(0, |rollout| rollout.steps.len());
-    let parallelism = rollout.parallelism();
+    let parallelism = rollout.max_parallel;
     let wave = |done| nodes(count(pace::wave_size(parallelism, placed, done)));
     let summary = match (rollout.strategy, rollout.canaries()) {
         (RolloutStrategy::BlueGreen, _) => "blue_green".to_owned(),

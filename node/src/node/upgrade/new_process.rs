@@ -141,7 +141,7 @@ impl OldProcess {
             old_processes::make_room(&config.data_dir, Pid::from_raw(self.hello.keeper), fleet, fits).await;
             Box::pin(warm_up(&mut self.hello, &mut self.channel, fleet, context)).await?;
             check_budget()?;
-            proxy.check_certificate_files(Some(&self.hello.certificate_files)).map_err(anyhow::Error::msg)?;
+            proxy.check_certificate_files(&self.hello.certificate_files).map_err(anyhow::Error::msg)?;
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;

@@ -582,7 +582,7 @@ impl ActiveRollout<'_> {
             all_steps.filter(|(_, step)| **step == Step::Done).map(|(node, _)| *node).collect();
         let mut in_flight =
             steps.iter().filter(|(node, step)| self.in_flight(**node, step) && !done.contains(node)).count();
-        let wave = pace::wave_size(policy.parallelism(), steps.len(), done.len());
+        let wave = pace::wave_size(policy.max_parallel, steps.len(), done.len());
         let mut shifting = BTreeSet::new();
         for &node in may_shift {
             let is_canary = done.len() < canaries;

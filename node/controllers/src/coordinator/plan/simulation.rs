@@ -463,7 +463,7 @@ fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     // A wave shrinks when nodes leave, so only one that has just grown is checked.
     let has_grown = count > before.rollouts[&key].steps.values().filter(unproven).count();
     let done = rollout.steps.values().filter(|step| **step == Step::Done).count();
-    let wave = pace::wave_size(policy.parallelism(), rollout.steps.len(), done);
+    let wave = pace::wave_size(policy.max_parallel, rollout.steps.len(), done);
     let limit = wave.max(policy.canaries() as usize);
     let is_within_limit =
         !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= limit;
