@@ -117,7 +117,7 @@ impl Check {
 
 impl From<&Finding> for Check {
     fn from(finding: &Finding) -> Self {
-        let Finding { is_problem, code, message, help } = finding;
+        let Finding { is_problem, code, message, help, certificate: _ } = finding;
         match is_problem {
             true => Self::problem(code, message, help),
             false => Self::warning(code, message, help),

@@ -57,7 +57,7 @@ mod top;
 mod version;
 mod whoami;
 
-// Hints for the spellings of earlier releases.
+// The spellings and replies of earlier releases.
 mod migration;
 
 // Output: rendering, errors and exit codes.

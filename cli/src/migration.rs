@@ -1,4 +1,4 @@
-//! Suggests the current name of a command or a flag that an earlier release had.
+//! Suggests the current name of a command or a flag that an earlier release had, and translates the replies of 0.5 nodes.
 
 use std::ffi::OsString;
 
@@ -24,4 +24,20 @@ pub(crate) fn suggest_new_name(mut error: Error, arguments: &[OsString]) -> Erro
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
     }
     error
+}
+
+/// Returns the id in the error of a removed 0.5 node, which has it only in the message.
+pub(crate) fn removed_node(message: &str) -> Option<u64> {
+    message.strip_prefix("this node (id ")?.split_once(") was removed")?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_a_removed_0_5_node_is_read_from_its_message() {
+        assert_eq!(removed_node("this node (id 12) was removed from its cluster"), Some(12));
+        assert_eq!(removed_node("this node belongs to no cluster yet"), None);
+    }
 }

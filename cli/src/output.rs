@@ -153,7 +153,7 @@ impl Output {
         text: impl FnOnce(Style) -> String,
     ) -> Result<(), Failure> {
         let text = |style| match text(style) {
-            text if is_changed || text.is_empty() || text.starts_with("= ") => text,
+            text if is_changed || text.is_empty() => text,
             text => match text.split_once('\n') {
                 Some((first, rest)) => format!("{first} (unchanged)\n{rest}"),
                 None => format!("{text} (unchanged)"),

@@ -49,10 +49,9 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
 /// so that it is reported only once.
 fn is_reported_for_fleet(finding: &Finding, problems: &[HealthProblem]) -> bool {
     let is_same = |problem: &HealthProblem| {
-        problem.subject_type() == SubjectType::Certificate
-            && finding.message.starts_with(&format!("certificate {} ", problem.subject))
+        problem.subject_type() == SubjectType::Certificate && problem.subject == finding.certificate
     };
-    finding.code == CERTIFICATE_EXPIRY && problems.iter().any(is_same)
+    !finding.certificate.is_empty() && problems.iter().any(is_same)
 }
 
 fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
@@ -338,7 +337,7 @@ mod tests {
         let closed = |snapshot: &mut FleetSnapshot| {
             let message = "port 80 of app web is not open".into();
             snapshot.surveys[1].findings =
-                vec![Finding { is_problem: true, code: "W0711".into(), message, help: String::new() }];
+                vec![Finding { is_problem: true, code: "W0711".into(), message, ..Finding::default() }];
         };
         check(&with(closed), &[("W0711", "n2: port 80")]);
         let dangerous = |snapshot: &mut FleetSnapshot| {
@@ -346,7 +345,7 @@ mod tests {
                 is_problem: false,
                 code: "W0715".into(),
                 message: "app web: `upstream.tls` believes any certificate".into(),
-                help: String::new(),
+                ..Finding::default()
             };
             snapshot.surveys.iter_mut().for_each(|survey| survey.findings = vec![finding.clone()]);
         };
@@ -364,5 +363,15 @@ mod tests {
             snapshot.now_ms = 3 * DAY_MS;
         };
         check(&with(targets), &[("W0712", "down on node n2"), ("W0714", "drained for 3d")]);
+    }
+
+    #[test]
+    fn only_the_expiry_of_the_same_certificate_is_a_duplicate() {
+        let problems =
+            [HealthProblem::new(ProblemKind::CertificateExpiring, Severity::Warning, "shop", String::new())];
+        let is_duplicate = |name: &str| {
+            is_reported_for_fleet(&Finding { certificate: name.into(), ..Finding::default() }, &problems)
+        };
+        assert_eq!(["shop", "blog", ""].map(is_duplicate), [true, false, false]);
     }
 }

@@ -1,12 +1,16 @@
 //! API calls shared by the `flotilla node` subcommands that change a node's state.
 
-use flotilla_api::v1::{ListNodesRequest, Node, SetNodeRequest, set_node_request::Action};
+use flotilla_api::{
+    REMOVED_KEY,
+    v1::{ListNodesReply, ListNodesRequest, Node, SetNodeRequest, set_node_request::Action},
+};
+use tonic::{Response, Status};
 
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    json,
+    json, migration,
 };
 
 /// Sends a request to change a node's state, such as a cordon or drain, and returns the updated node.
@@ -43,10 +47,31 @@ pub(crate) async fn run(
 
 /// Fetches the current state of a node. Returns `None` if it is no longer a member.
 pub(super) async fn fetch_node(client: &Client, id: u64) -> Result<Option<Node>, Failure> {
-    let reply = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
-    match reply {
+    let call = async |channel| match fleet(channel).list_nodes(ListNodesRequest {}).await {
         // The node itself may be the only one that the CLI knows.
-        Err(failure) if failure.message.contains(&format!("(id {id}) was removed")) => Ok(None),
-        reply => Ok(reply?.nodes.into_iter().find(|node| node.id == id)),
+        Err(status) if removed_node(&status) == Some(id) => Ok(Response::new(ListNodesReply::default())),
+        reply => reply,
+    };
+    Ok(client.read(call).await?.nodes.into_iter().find(|node| node.id == id))
+}
+
+/// Returns the id of the responding node if it refused the call because it was removed from its cluster.
+fn removed_node(status: &Status) -> Option<u64> {
+    match status.metadata().get(REMOVED_KEY) {
+        Some(id) => id.to_str().ok()?.parse().ok(),
+        None => migration::removed_node(status.message()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_node_is_recognized_whatever_its_message() {
+        let mut status = Status::failed_precondition("gone");
+        assert_eq!(removed_node(&status), None);
+        status.metadata_mut().insert(REMOVED_KEY, 7_u64.into());
+        assert_eq!(removed_node(&status), Some(7));
     }
 }

@@ -19,6 +19,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of every user's call: the name of the responding node's cluster.
 pub const CLUSTER_KEY: &str = "flotilla-cluster-bin";
+/// Error metadata of a node that was removed from its cluster: its id.
+pub const REMOVED_KEY: &str = "flotilla-removed";
 
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";

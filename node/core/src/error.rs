@@ -226,7 +226,11 @@ impl ApiError {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         let (code, name) = error.code();
-        status(code, &error.to_string(), name, error.help())
+        let mut status = status(code, &error.to_string(), name, error.help());
+        if let ApiError::Removed(node) = error {
+            status.metadata_mut().insert(flotilla_api::REMOVED_KEY, node.0.into());
+        }
+        status
     }
 }
 

@@ -122,11 +122,12 @@ fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &
     let facts = crate::host::blocking::in_place(|| {
         HostInfo::read(&shared.config.data_dir, shared.config.free_space_min_bytes)
     });
-    let mut findings = preflight::check_host(&facts);
+    survey.findings.extend(preflight::check_host(&facts).into_iter().map(convert::finding_to_pb));
     for entry in shared.proxy.certificates() {
         #[allow(clippy::cast_precision_loss, reason = "seconds stay far below 2^53")]
         let valid = entry.facts.not_before as f64..entry.facts.not_after as f64;
-        findings.extend(preflight::check_expiry(&entry.name, valid, now).map(|finding| match entry.kind {
+        let Some(finding) = preflight::check_expiry(&entry.name, valid, now) else { continue };
+        let finding = match entry.kind {
             Kind::Imported => finding,
             Kind::Acme | Kind::Internal => Finding {
                 help: format!(
@@ -135,11 +136,14 @@ fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &
                 ),
                 ..finding
             },
-        }));
+        };
+        survey
+            .findings
+            .push(v1::Finding { certificate: entry.name.clone(), ..convert::finding_to_pb(finding) });
     }
     let mut failing: Vec<_> = certificates::failing_orders(fleet).collect();
     failing.sort_by_key(|order| !order.is_renewal);
-    findings.extend(failing.iter().take(FAILING_ORDERS_MAX).map(order_finding));
+    let mut findings: Vec<_> = failing.iter().take(FAILING_ORDERS_MAX).map(order_finding).collect();
     if let Some(me) = me {
         let assigned = fleet.assignments.get(&me).into_iter().flat_map(|assigned| assigned.keys());
         let apps: BTreeSet<&AppName> = assigned.map(|(app, _)| app).collect();
@@ -157,7 +161,7 @@ fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &
         let faults = serving.readiness.pollers.faults(tokio::time::Instant::now());
         findings.extend(faults.into_iter().map(|fault| check_finding(fault, shared.config.balancer_delay)));
     }
-    survey.findings = findings.into_iter().map(convert::finding_to_pb).collect();
+    survey.findings.extend(findings.into_iter().map(convert::finding_to_pb));
 }
 
 fn check_finding(fault: CheckFault, delay: std::time::Duration) -> Finding {

@@ -9,7 +9,7 @@ use crate::{api::diagnostics::Finding, telemetry::metrics::MetricReading};
 
 pub(crate) fn finding_to_pb(finding: Finding) -> v1::Finding {
     let Finding { is_problem, code, message, help } = finding;
-    v1::Finding { is_problem, code: code.to_owned(), message, help }
+    v1::Finding { is_problem, code: code.to_owned(), message, help, certificate: String::new() }
 }
 
 pub(crate) fn app_traffic_to_pb(
