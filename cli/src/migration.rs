@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error};
+use flotilla_api::v1::{Format, Node};
 
 /// The command that had the name, the name, and its replacement.
 const RENAMED: [(Option<&str>, &str, &str); 4] = [
@@ -29,6 +30,11 @@ pub(crate) fn suggest_new_name(mut error: Error, arguments: &[OsString]) -> Erro
 /// Returns the id in the error of a removed 0.5 node, which has it only in the message.
 pub(crate) fn removed_node(message: &str) -> Option<u64> {
     message.strip_prefix("this node (id ")?.split_once(") was removed")?.0.parse().ok()
+}
+
+/// Whether `node` must be upgraded before the cluster can be finalized. The `format` of a 0.5 node lists none.
+pub(crate) fn is_outdated(format: &Format, node: &Node) -> bool {
+    format.outdated_nodes.contains(&node.name) || node.version.starts_with("0.5.")
 }
 
 #[cfg(test)]

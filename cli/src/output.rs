@@ -217,7 +217,6 @@ impl Output {
         to_stderr(&sanitize::text(text, self.stderr));
     }
 
-    /// Prints the error of a command to stderr, as one line of JSON with `-o json`.
     /// Asks on the terminal; anything but yes is no.
     pub(crate) fn confirm(&self, question: &str) -> std::io::Result<bool> {
         self.eprint(&format!("{question} [y/N]"));
@@ -226,6 +225,7 @@ impl Output {
         Ok(matches!(input.trim(), "y" | "Y" | "yes"))
     }
 
+    /// Prints the error of a command to stderr, as one line of JSON with `-o json`.
     pub(crate) fn error(&self, failure: &Failure) {
         match self.format {
             Format::Json => self.eprint(&json_line("Error", failure.json())),

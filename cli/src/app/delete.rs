@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    io::{self, BufRead as _, IsTerminal as _},
+    io::{self, IsTerminal as _},
     time::Duration,
 };
 
@@ -110,12 +110,9 @@ async fn confirm(client: &Client, globals: &GlobalArgs, app: &str) -> Result<(),
         described.listen.join(", "),
         plural(described.nodes_placed as usize, "node")
     ));
-    globals.output.eprint("Delete it? [y/N]");
-    let mut input = String::new();
-    io::stdin().lock().read_line(&mut input)?;
-    match input.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Exit::Failed, "nothing was deleted")),
+    match globals.output.confirm("Delete it?")? {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Failed, "nothing was deleted")),
     }
 }
 

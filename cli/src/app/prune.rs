@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::{self, BufRead as _, IsTerminal as _},
+    io::{self, IsTerminal as _},
     path::{Path, PathBuf},
 };
 
@@ -162,12 +162,9 @@ impl PrunePlan {
             return Err(Failure::usage(format!("--prune would delete {what}, but stdin is not a terminal"))
                 .help("preview with --dry-run, or pass --yes to skip the confirmation"));
         }
-        eprintln!("Apply this, and delete {what}? [y/N]");
-        let mut input = String::new();
-        io::stdin().lock().read_line(&mut input)?;
-        match input.trim() {
-            "y" | "Y" | "yes" => Ok(()),
-            _ => Err(Failure::new(Exit::Failed, "nothing was changed")),
+        match globals.output.confirm(&format!("Apply this, and delete {what}?"))? {
+            true => Ok(()),
+            false => Err(Failure::new(Exit::Failed, "nothing was changed")),
         }
     }
 

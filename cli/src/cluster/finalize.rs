@@ -2,13 +2,16 @@
 
 use std::io::{self, IsTerminal as _};
 
-use flotilla_api::v1::{FinalizeRequest, Format, GetFormatRequest, upgrades_client::UpgradesClient};
+use flotilla_api::v1::{
+    FinalizeRequest, Format, GetFormatRequest, ListNodesRequest, Node, upgrades_client::UpgradesClient,
+};
 use serde_json::{Value, json};
 
 use crate::{
-    client::Client,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    migration,
 };
 
 /// End an upgrade, after which no node can return to the previous release
@@ -25,9 +28,10 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
+    let members = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
     let before = fetch(&client).await?;
-    // The leader refuses while a node is outdated, which needs no question.
-    if before.downgrade_possible && before.outdated_nodes.is_empty() && !args.yes {
+    check_upgraded(&before, &members.nodes)?;
+    if before.downgrade_possible && !args.yes {
         confirm(globals, &before.previous_release)?;
     }
     let request = FinalizeRequest { request: Some(client.request_id()) };
@@ -44,6 +48,21 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         |style| format!("{} {text}", style.green("✓")),
     )?;
     Ok(Exit::Done)
+}
+
+/// Refuses while a node is outdated. The leader does too, but the responding node may be too old to forward the call.
+fn check_upgraded(format: &Format, nodes: &[Node]) -> Result<(), Failure> {
+    let outdated = nodes.iter().filter(|node| migration::is_outdated(format, node));
+    let outdated: Vec<_> = outdated.map(|node| format!("{} runs {}", node.name, node.version)).collect();
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("finalizing the upgrade must wait until all nodes are upgraded: {}", outdated.join(", "));
+    Err(Failure::new(Exit::Failed, message).code("E0310").help(
+        "`flotilla node list` shows each node's version; remove a node that is permanently down with \
+         `flotilla node remove NODE --force`",
+    ))
 }
 
 fn confirm(globals: &GlobalArgs, previous_release: &str) -> Result<(), Failure> {
@@ -82,4 +101,26 @@ pub(crate) fn describe(format: &Format) -> String {
         (true, nodes) => format!("possible; applies wait for the upgrade of {}", nodes.join(", ")),
     };
     format!("format level {level}: a downgrade to {previous_release} is {state}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_names_the_outdated_nodes_even_if_the_responding_node_does_not() {
+        let node = |name: &str, version: &str| Node {
+            name: name.into(),
+            version: version.into(),
+            ..Node::default()
+        };
+        let nodes = [node("n1", "0.6.0"), node("n2", "0.5.1")];
+        check_upgraded(&Format::default(), &nodes[..1]).unwrap();
+        for outdated_nodes in [vec!["n2".to_owned()], Vec::new()] {
+            let failure =
+                check_upgraded(&Format { outdated_nodes, ..Format::default() }, &nodes).unwrap_err();
+            assert_eq!(failure.code.as_deref(), Some("E0310"));
+            assert!(failure.message.ends_with("upgraded: n2 runs 0.5.1"), "{failure}");
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! `flotilla node remove` removes a node from the cluster.
 
 use std::{
-    io::{self, BufRead as _, IsTerminal as _},
+    io::{self, IsTerminal as _},
     time::Duration,
 };
 
@@ -82,12 +82,9 @@ fn confirm(globals: &GlobalArgs, node: &str, force: bool) -> Result<(), Failure>
     }
     let force_note = if force { " immediately, and force-closes its sessions" } else { "" };
     globals.output.eprint(&format!("This permanently removes `{node}` from the cluster{force_note}."));
-    globals.output.eprint("Remove it? [y/N]");
-    let mut input = String::new();
-    io::stdin().lock().read_line(&mut input)?;
-    match input.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Exit::Failed, "nothing was removed")),
+    match globals.output.confirm("Remove it?")? {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Failed, "nothing was removed")),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `flotilla target drain`, `undrain` and `weight` change how much traffic a backend server gets, without a rollout.
 
-use std::io::{self, BufRead as _, IsTerminal as _};
+use std::io::{self, IsTerminal as _};
 
 use flotilla_api::v1::{AppChanged, SetTargetRequest, app_changed::Outcome, set_target_request::Action};
 
@@ -214,12 +214,9 @@ fn confirm(globals: &GlobalArgs, failure: Failure) -> Result<(), Failure> {
         return Err(failure);
     }
     globals.output.eprint(&format!("{}: clients will get errors.", failure.message));
-    globals.output.eprint("Continue? [y/N]");
-    let mut input = String::new();
-    io::stdin().lock().read_line(&mut input)?;
-    match input.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Exit::Failed, "nothing was changed")),
+    match globals.output.confirm("Continue?")? {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Failed, "nothing was changed")),
     }
 }
 
