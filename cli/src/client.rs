@@ -286,7 +286,7 @@ impl Client {
         with_erased_call(&call, async |call| self.write_erased(limit, call).await).await
     }
 
-    /// A write counts as a change unless the node says otherwise, which older ones do not.
+    /// A write counts as a change unless the node says otherwise.
     fn record_change(&self, response: &MetadataMap) {
         self.has_changed
             .fetch_or(response.get(CHANGED_KEY).is_none_or(|value| value != "false"), Ordering::Relaxed);

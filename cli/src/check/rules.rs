@@ -90,14 +90,10 @@ fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
     checks
 }
 
-/// Reports a node that returned no diagnostics. This is only a warning if the node is too old to support them.
+/// Reports a node that returned no diagnostics.
 fn check_responded(survey: &NodeSurvey) -> Option<Check> {
     let message = format!("no diagnostics from {}: {}", survey.node, survey.silent);
-    match (survey.silent.is_empty(), survey.version.is_empty()) {
-        (true, _) => None,
-        (false, true) => Some(Check::problem("W0720", message, "flotilla node list")),
-        (false, false) => Some(Check::warning("W0723", message, "upgrade it")),
-    }
+    (!survey.silent.is_empty()).then(|| Check::problem("W0720", message, "flotilla node list"))
 }
 
 fn check_leader(responses: &[&NodeSurvey]) -> Check {
@@ -329,11 +325,10 @@ mod tests {
         down.health.problems =
             vec![HealthProblem::new(ProblemKind::NodeDown, Severity::Warning, "n3", "n3 is down".into())];
         check(&down, &[("W0720", "n3 is down")]);
-        let old = |snapshot: &mut FleetSnapshot| {
-            snapshot.surveys[2].silent = "it runs 0.1.0, which cannot be asked that".into();
-            snapshot.surveys[2].version = "0.1.0".into();
-        };
-        check(&with(old), &[("W0723", "no diagnostics from n3"), ("W0723", "versions 0.1.0 and 0.2.0")]);
+        check(
+            &with(|snapshot| snapshot.surveys[2].version = "0.1.0".into()),
+            &[("W0723", "versions 0.1.0 and 0.2.0")],
+        );
         let closed = |snapshot: &mut FleetSnapshot| {
             let message = "port 80 of app web is not open".into();
             snapshot.surveys[1].findings =

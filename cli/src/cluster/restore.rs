@@ -217,10 +217,6 @@ fn plan_text(plan: &RestoreReply, style: Style) -> String {
         lines.push(format!("{} {} cannot be restored now: {}", style.red("✗"), missing.what, missing.why));
     }
     lines.extend(plan.warnings.iter().map(warning_text));
-    if plan.without_past {
-        let what = "some nodes run an older version, so past app versions are not restored";
-        lines.push(format!("{} {what}", style.yellow("!")));
-    }
     lines.join("\n")
 }
 
@@ -271,7 +267,7 @@ fn as_json(reply: &RestoreReply) -> Value {
         "warnings": json::list(&reply.warnings, |warning| json!({ "what": warning.what, "why": warning.why })),
         "kept": reply.kept,
         "missing": json::list(&reply.missing, |missing| json!({ "what": missing.what, "why": missing.why })),
-        "pastVersions": !reply.without_past,
+        "pastVersions": true,
     })
 }
 

@@ -104,8 +104,7 @@ impl Fleet {
     /// cluster state. They are taken from `other`, an earlier state of the same cluster. Returns the completed copy, or
     /// `None` if there is nothing to add.
     ///
-    /// Certificates are missing if Flotilla 0.2 saved the subset, because its [`Fleet::node_view`] omitted them. A
-    /// module is missing if its file was corrupt.
+    /// A stored subset may have no certificates at all. A module is missing if its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

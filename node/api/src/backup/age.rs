@@ -84,7 +84,7 @@ impl Identity {
         let (nonce, payload) = rest[1..].split_at_checked(16)?;
         let lines: Vec<&str> = str::from_utf8(header).ok()?.split('\n').collect();
         let stanzas = lines.strip_prefix(&[VERSION_LINE])?;
-        // Stanzas of other types are skipped, but covered by the MAC. Backups up to version 0.3 have a random one.
+        // Stanzas of other types are skipped, but covered by the MAC. Writers of the format may add random ones.
         let file_key = stanzas.windows(2).find_map(|stanza| self.unwrap_file_key(stanza[0], stanza[1]))?;
         hmac::verify(&header_key(&file_key), header, &BASE64.decode(mac).ok()?).ok()?;
         open(&derive_key(&file_key, nonce, "payload"), LAST_CHUNK_NONCE, payload)

@@ -90,10 +90,7 @@ impl LeavingNode<'_> {
             return may_serve.then(|| "it has not reported its apps yet".to_owned());
         };
         let health = self.serving_health(app)?;
-        let (checks, spec) = (
-            own.rotation.checks.clone().unwrap_or_default(),
-            self.fleet.serving_spec(self.fleet.apps.get(app)?)?,
-        );
+        let (checks, spec) = (&own.rotation.checks, self.fleet.serving_spec(self.fleet.apps.get(app)?)?);
         let to_match = served_coverage(self.fleet, &own.generations, app);
         let ready = || {
             let others = self.others_with(app, health).filter(|(node, _)| is_successor(*node));
@@ -113,8 +110,7 @@ impl LeavingNode<'_> {
         };
         let has_all_balancers = |other: &&ObservedNode| {
             let mut ports = fixed_ports(spec).map(Some).chain([None]);
-            let theirs = other.rotation.checks.as_ref();
-            theirs.is_none_or(|theirs| ports.all(|port| theirs.sources_on(port) >= checks.sources_on(port)))
+            ports.all(|port| other.rotation.checks.sources_on(port) >= checks.sources_on(port))
         };
         if ready().filter(is_known).filter(has_all_balancers).any(|other| has_risen(other, app)) {
             None
@@ -140,7 +136,7 @@ impl LeavingNode<'_> {
         let others =
             || self.others().filter(|_| own.is_none()).filter_map(|other| self.observed.recent_report(other));
         let port = fixed_ports(spec).find(|port| {
-            let mut checks = others().chain(own).filter_map(|report| report.rotation.checks.as_ref());
+            let mut checks = others().chain(own).map(|report| &report.rotation.checks);
             self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
                 && checks.any(|it| {
                     it.is_incomplete || it.recent_ports.contains(port) && !it.placed_apps.contains(app)

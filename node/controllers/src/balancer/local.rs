@@ -296,7 +296,7 @@ impl LocalReadiness {
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),
-            checks: Some(Arc::new(Checks { placed_apps, ..checks.checks(now) })),
+            checks: Arc::new(Checks { placed_apps, ..checks.checks(now) }),
         }
     }
 

@@ -155,8 +155,7 @@ impl Ranking<'_> {
         let app = app.and_then(|app| fleet.apps.get(app));
         let mut ports = app.into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app)));
         (theirs.is_polled || !own.is_polled)
-            && ports
-                .all(|port| own.checks.is_none() || !own.is_checked_on(port) || theirs.is_checked_on(port))
+            && ports.all(|port| !own.is_checked_on(port) || theirs.is_checked_on(port))
     }
 }
 
@@ -187,9 +186,7 @@ impl<'a> Candidate<'a> {
         let (rotation, theirs) = (&self.report.rotation, &other.report.rotation.impaired);
         let is_up =
             |app: &AppName| self.readiness.of_app(app) == Some(Health::Ready) && has_risen(self.report, app);
-        // Version 0.4 reports neither checks nor faults.
-        rotation.checks.is_some()
-            && !rotation.wants_to_stop
+        !rotation.wants_to_stop
             && apps.iter().all(|app| reaches_as_much(&rotation.impaired, theirs, app))
             && apps.iter().any(|app| !reaches_as_much(theirs, &rotation.impaired, app) && is_up(app))
     }

@@ -60,9 +60,7 @@ impl BalancedNodes {
         }
         let with_clients = || nodes().filter(|(_, report)| report.rotation.has_clients).map(|(node, _)| node);
         let mut sources = BTreeMap::<_, Vec<_>>::new();
-        for (node, checks) in
-            nodes().filter_map(|(node, report)| Some((node, report.rotation.checks.as_ref()?)))
-        {
+        for (node, checks) in nodes().map(|(node, report)| (node, &report.rotation.checks)) {
             for &port in &checks.current_ports {
                 let count = checks.sources_on(Some(port)).max(checks.sources_on(None));
                 sources.entry(port).or_default().push((count, node));

@@ -103,9 +103,7 @@ impl Aggregator {
         }
         let previous = self.contacts.insert(from, Contact { reported_at: now, sequence, is_leaving });
         let transit = match previous.filter(|_| reachable.is_none()) {
-            Some(previous) => {
-                (now - previous.reported_at).saturating_sub(since_reply.unwrap_or(Duration::MAX))
-            }
+            Some(previous) => (now - previous.reported_at).saturating_sub(since_reply),
             None => REPLY_TIMEOUT,
         };
         self.awaited.take_if(|(process, until)| self.contacts.contains_key(process) || now >= *until);

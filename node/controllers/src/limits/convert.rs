@@ -27,7 +27,7 @@ pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) ->
                 is_full: reachable.is_some(),
                 reachable: reachable.into_iter().flatten().map(|node| node.0).collect(),
                 is_leaving,
-                since_reply_us: since_reply.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
+                since_reply_us: Some(u64::try_from(since_reply.as_micros()).unwrap_or(u64::MAX)),
                 rates: usage.rates.into_iter().map(rate_to_pb).collect(),
                 leases: usage.leases.into_iter().map(lease_to_pb).collect(),
             }))
@@ -58,7 +58,7 @@ pub(super) fn request_from_pb(from: NodeId, request: v1::LimitsRequest) -> Reque
             sequence,
             reachable: is_full.then(|| reachable.into_iter().map(NodeId).collect()),
             is_leaving,
-            since_reply: since_reply_us.map(Duration::from_micros),
+            since_reply: Duration::from_micros(since_reply_us.unwrap_or_default()),
             usage: Report {
                 rates: rates.into_iter().map(rate_from_pb).collect(),
                 leases: leases.into_iter().map(lease_from_pb).collect(),

@@ -51,8 +51,8 @@ pub struct NodeReport {
     /// for the aggregator, the node that coordinates those limits.
     pub is_leaving: bool,
     /// The time between the previous reply and this report, from which the aggregator infers how long the report has
-    /// travelled; `None` from version 0.3.
-    pub since_reply: Option<Duration>,
+    /// travelled.
+    pub since_reply: Duration,
     pub usage: Report,
 }
 

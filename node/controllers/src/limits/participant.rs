@@ -308,7 +308,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                 sequence,
                 reachable: needs_full.then_some(reachable),
                 is_leaving: node.is_leaving.load(Relaxed),
-                since_reply: Some(started - replied_at),
+                since_reply: started - replied_at,
                 usage,
             };
             let response = self.call(aggregator, Body::Report(report)).await;

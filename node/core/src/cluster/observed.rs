@@ -165,8 +165,7 @@ pub struct Rotation {
     pub is_rising: bool,
     /// Whether the node is about to shut down, and waits for the leader to let it leave the balancers.
     pub wants_to_stop: bool,
-    /// `None` if the node is older than version 0.5.
-    pub checks: Option<Arc<Checks>>,
+    pub checks: Arc<Checks>,
 }
 
 /// What load balancers check on a node. Only current checks prove that a balancer has the node, but silence does not
@@ -197,7 +196,7 @@ impl Checks {
 
 impl Rotation {
     pub fn is_checked_on(&self, port: PortId) -> bool {
-        self.checks.as_ref().map_or(self.is_polled, |checks| checks.current_ports.contains(&port))
+        self.checks.current_ports.contains(&port)
     }
 }
 

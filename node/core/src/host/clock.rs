@@ -34,9 +34,8 @@ pub fn needs_correction(current: WallClockOffset, actual: WallClockOffset) -> bo
 /// entry, plus the time elapsed since then on the local monotonic clock. A new leader therefore continues from the
 /// previous leader's time, to within the replication delay of one entry.
 ///
-/// The clock starts at the first leader's wall-clock time, because older Flotilla versions stamp log entries with
-/// wall-clock time. This keeps timestamps from jumping in a mixed-version cluster, as long as the machines' clocks
-/// agree.
+/// The clock starts at the first leader's wall-clock time, so that it also continues a stored log whose entries have
+/// wall-clock timestamps.
 ///
 /// The clock stops while the whole cluster is down, and drain and rollout timers stop with it. Only then does it fall
 /// behind wall-clock time. [`WallClockOffset`] converts it to wall-clock time for display.

@@ -106,13 +106,6 @@ impl Route {
         if self.name.is_empty() { format!("route-{}", index + 1).into() } else { self.name.as_str().into() }
     }
 
-    /// Whether a request header value or the redirect path refers to a capture group of `match.path_regex`.
-    pub fn uses_capture_groups(&self) -> bool {
-        let HeaderEdits { set, add, remove: _ } = &self.request_headers;
-        let redirect = self.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
-        set.values().chain(add.values()).chain(redirect).any(|text| self.without_groups(text) != *text)
-    }
-
     /// Returns `text` without its `$` references to the capture groups of the route's path regex (`match.path_regex`).
     pub(crate) fn without_groups<'a>(&self, text: &'a str) -> Cow<'a, str> {
         let pattern = self.matches.path_regex.as_ref().filter(|_| text.contains('$'));

@@ -1,6 +1,5 @@
 //! Computes the API fields that describe how many of an app's nodes serve it: `App.state`, `App.troubles` and the node
-//! counts. Performs no I/O. These fields keep the meaning that they had in earlier releases. Whether an app is healthy
-//! is decided separately, in [`crate::health`].
+//! counts. Performs no I/O. Whether an app is healthy is decided separately, in [`crate::health`].
 //!
 //! A node does not count as serving just because the app is assigned to it. The node may be down, may have rejected the
 //! app's configuration, or may have no available upstream target.

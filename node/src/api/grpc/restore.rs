@@ -240,7 +240,6 @@ pub(super) async fn restore(
         missing: to_pb(plan.missing),
         warnings: to_pb(plan.warnings),
         kept: plan.kept.iter().map(ToString::to_string).collect(),
-        without_past: false,
     });
     if trial {
         backup::mark_trial(response.metadata_mut());

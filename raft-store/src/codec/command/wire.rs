@@ -530,9 +530,7 @@ pub(crate) struct TakeControl {
     pub(crate) term: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) node: u64,
-    /// Offset from the cluster's monotonic clock to wall-clock time, in milliseconds. It is written even if older nodes
-    /// may read the log: an older binary ignores the field, and the only effect is that the timestamps it shows to
-    /// users lack the offset.
+    /// Offset from the cluster's monotonic clock to wall-clock time, in milliseconds.
     #[prost(sint64, tag = "70")]
     pub(crate) day_offset_ms: i64,
 }

@@ -35,13 +35,12 @@ fn check(scenario: &mut Scenario, node: NodeId, current: &[u16], recent: &[u16])
         [current, recent].map(|ports| ports.iter().copied().map(PortId::tcp).collect());
     let rotation = &mut scenario.report(node).rotation;
     rotation.is_polled = !current.is_empty();
-    rotation.checks =
-        Some(Arc::new(Checks { current_ports, recent_ports, has_recent: true, ..Checks::default() }));
+    rotation.checks = Arc::new(Checks { current_ports, recent_ports, has_recent: true, ..Checks::default() });
 }
 
 fn check_twice(scenario: &mut Scenario, node: NodeId) {
     check(scenario, node, &[80], &[80]);
-    let checks = scenario.report(node).rotation.checks.as_mut().unwrap();
+    let checks = &mut scenario.report(node).rotation.checks;
     Arc::make_mut(checks).sources.insert(Some(PortId::tcp(80)), 2);
 }
 
@@ -51,7 +50,7 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
         ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
     let unchecked = "no balancer checks or uses another node of `web`";
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, &str); 23] = [
+    let cases: [(Setup<'_>, &str); 22] = [
         (&|_| {}, ""),
         (&|it| it.report(N2).age = Duration::from_secs(5), absent),
         (&|it| it.report(N2).stopping = true, absent),
@@ -100,18 +99,9 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             },
             unchecked,
         ),
-        // Version 0.4 does not say which ports are checked.
         (
             &|it| {
-                check(it, N1, &[80], &[80]);
-                it.report(N2).rotation.is_polled = true;
-            },
-            "",
-        ),
-        (
-            &|it| {
-                it.report(N1).rotation.checks =
-                    Some(Arc::new(Checks { is_incomplete: true, ..Checks::default() }))
+                it.report(N1).rotation.checks = Arc::new(Checks { is_incomplete: true, ..Checks::default() })
             },
             "it has only just started, and may not have seen every balancer",
         ),
@@ -189,9 +179,9 @@ fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
             Arc::new(vec![ObservedBalancer { routes, ..ObservedBalancer::default() }]);
         assert_eq!(is_held(&scenario), expected, "{backend} {route:?}");
     }
-    Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).placed_apps.insert(web.clone());
+    Arc::make_mut(&mut scenario.report(N1).rotation.checks).placed_apps.insert(web.clone());
     assert!(!is_held(&scenario));
-    Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).is_incomplete = true;
+    Arc::make_mut(&mut scenario.report(N1).rotation.checks).is_incomplete = true;
     assert!(is_held(&scenario), "the node has just started");
     scenario.report(N1).age = REPORT_GAP_MAX;
     assert!(!is_held(&scenario));

@@ -61,7 +61,7 @@ fn a_node_is_outranked_only_by_one_that_stays_and_does_better() {
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
     // The number of apps that are outranked, and whether the port is.
     let cases: [(Setup<'_>, (usize, bool)); 11] = [
-        (&|it| fail(it, &[ME], &["web"]), (1, false)),
+        (&|it| fail(it, &[ME], &["web"]), (1, true)),
         (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
         (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
         (&|it| outdate(it, ME, "web"), (1, true)),
@@ -163,7 +163,7 @@ fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leave
                     tokio::time::Instant::now(),
                 );
             }
-            (report.rotation.impaired, report.rotation.checks) = (standing.impaired, Some(Arc::default()));
+            report.rotation.impaired = standing.impaired;
         }
         let out = NODES.map(|node| is_out(&scenario, node));
         let kept: Vec<u16> = (0..3).filter(|node| !out[*node]).map(|node| reached[node]).collect();
@@ -215,8 +215,7 @@ fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_inte
                 let (mut reports, now) = ([(key.1, one)], start + std::time::Duration::from_secs(second));
                 standing.update((&fleet, node), &key.0, Some(&report.generations), &mut reports, now);
                 report.generations.insert(key.clone(), Arc::new(reports[0].1.clone()));
-                (report.rotation.impaired, report.rotation.checks) =
-                    (standing.impaired.clone(), Some(Arc::default()));
+                report.rotation.impaired = standing.impaired.clone();
             }
             let is_out = |node: &NodeId| outranked(&fleet, &scenario.observed, *node) != Outranked::default();
             taken_out.extend(NODES.into_iter().filter(is_out));
@@ -341,7 +340,6 @@ fn an_app_below_a_path_counts_for_the_backend_of_its_host() {
         let mut scenario = Scenario::default();
         scenario.deploy("shop", &shared(80, "shop.example"), r#","placement":{"replicas":3}"#);
         scenario.deploy("api", &shared(80, prefix), "");
-        NODES.into_iter().for_each(|node| scenario.report(node).rotation.checks = Some(Arc::default()));
         scenario.fail_targets(ME, "api");
         let rank = outranked(&scenario.log.fleet, &scenario.observed, ME);
         assert_eq!(rank.apps.contains(&app("shop")), expected, "{prefix}");

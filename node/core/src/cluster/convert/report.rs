@@ -226,7 +226,7 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
         is_polled,
         is_rising,
         wants_to_stop,
-        checks: rotation.checks.as_deref().map(checks_to_pb),
+        checks: Some(checks_to_pb(&rotation.checks)),
     }
 }
 
@@ -282,7 +282,7 @@ fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
         is_polled,
         is_rising,
         wants_to_stop,
-        checks: rotation.checks.map(checks).transpose()?.map(Arc::new),
+        checks: Arc::new(checks(rotation.checks.unwrap_or_default())?),
     })
 }
 

@@ -402,7 +402,7 @@ impl Replica {
         if fleet.cluster.formerly.contains(&cluster) {
             let (cluster_id, cluster_name) = (fleet.cluster.id.to_string(), fleet.cluster.name.clone());
             let successor = Some(v1::Successor { cluster_id, cluster_name });
-            // A recovery by version 0.2 has not recorded which members it expects back.
+            // A stored state may lack the record of its recovery, and with it the members that are expected back.
             let dismissed = is_removed
                 && fleet.recovery.last.is_some()
                 && !fleet.recovery.expected.contains_key(&current);
