@@ -49,10 +49,10 @@ fn content_length(entry: &[u8]) -> Option<usize> {
 /// A cache of the encodings of the newest Raft log entries. It needs no invalidation, because entries with the same log
 /// id have the same content (Raft §5.3).
 #[derive(Default)]
-pub struct EntryEncoder(Mutex<BTreeMap<LogId, Vec<u8>>>);
+pub(crate) struct EntryEncoder(Mutex<BTreeMap<LogId, Vec<u8>>>);
 
 impl EntryEncoder {
-    pub fn encode(&self, entry: &Entry) -> Vec<u8> {
+    pub(crate) fn encode(&self, entry: &Entry) -> Vec<u8> {
         let encode = || {
             let plain = encode_entry(entry);
             if plain.len() < COMPRESSED_BYTES_MIN {
