@@ -548,7 +548,8 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
     put_secret(&fleet, "cert", &next_cert)
         .await
         .assert_exit(2)
-        .assert_contains("secret:key does not match secret:cert");
+        .assert_contains("secret:key does not match secret:cert")
+        .assert_contains("the old and the new key together");
     for (name, content) in [("key", &format!("{key}{next_key}")), ("cert", &next_cert), ("key", &next_key)] {
         put_secret(&fleet, name, content).await.assert_exit(0);
     }

@@ -10,7 +10,7 @@ use std::{
 use flotilla_api::v1;
 use flotilla_proxy::{App, NodeSettings, certificate, file_validation::validate_file};
 use flotilla_raft_store::{Change, Fleet, TrustChange};
-use flotilla_spec::{AppSpec, Certificate, secrets};
+use flotilla_spec::{AppSpec, Certificate, Resource, Usage, resources, secrets};
 use tonic::Status;
 
 use crate::{
@@ -64,9 +64,9 @@ fn seal_checked(
     let identity = credentials.require_identity()?;
     let key = data_key(fleet, &identity).map_err(internal_error)?;
     let unusable = check_content(fleet, &key, &name, &content).map_err(|reason| {
-        let help = match reason.contains("does not match") {
-            true => "nothing was changed; to replace a certificate and a key that are separate secrets, first put the old \
-                     and the new key together in the key's secret, then the new certificate",
+        let help = match specs_using(fleet, &name).any(|spec| is_certificate_or_key(spec, &name)) {
+            true => "nothing was changed; correct the content, or, to replace a certificate and a key that are separate \
+                     secrets, first put the old and the new key together in the key's secret, then the new certificate",
             false => "nothing was changed; correct the content, or put it under a new name and apply the app with that",
         };
         status(tonic::Code::InvalidArgument, &reason, "E0612", help)
@@ -117,6 +117,15 @@ fn check_content(
         certificates::check_replacement(spec, &[], versions, clock::unix_seconds())?;
     }
     Ok(unusable)
+}
+
+fn is_certificate_or_key(spec: &AppSpec, name: &str) -> bool {
+    resources(spec).iter().any(|reference| {
+        matches!(
+            reference.resource,
+            Resource::Secret(used, Usage::ServeHosts | Usage::ServeAnyHost | Usage::ClientIdentity) if used == name
+        )
+    })
 }
 
 /// Returns `None` unless the chain and the key are in secrets, whose content `read` returns.
