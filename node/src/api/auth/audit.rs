@@ -79,15 +79,24 @@ pub(crate) fn who_and_what(entry: &Audit) -> (&str, &str) {
     entry.who.split_once('\t').unwrap_or((&entry.who, &entry.what))
 }
 
+/// The methods that change nothing, although a viewer may not call them.
+const PRIVILEGED_READS: [RpcMethod; 5] = [
+    RpcMethod::ClusterListLostChanges,
+    RpcMethod::ClusterListSecrets,
+    RpcMethod::ClusterListTokens,
+    RpcMethod::ClusterListUsers,
+    RpcMethod::ClusterWatchAudit,
+];
+
 /// Describes the change that an API method makes, such as `apply apps`, for the audit log; `None` for a read-only
 /// method. Performs no I/O.
 pub(crate) fn describe_change(method: RpcMethod) -> Option<String> {
     let changes = match roles::permission_for(method) {
-        Permission::Role(role) => role > Role::Viewer && !matches!(method, RpcMethod::ClusterWatchAudit),
+        Permission::Role(role) => role > Role::Viewer && !PRIVILEGED_READS.contains(&method),
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
     };
     let name = method.path().rsplit('/').next().unwrap_or_default();
-    (changes && !name.starts_with("List")).then(|| {
+    changes.then(|| {
         let mut words = String::new();
         for letter in name.chars() {
             if letter.is_ascii_uppercase() && !words.is_empty() {
