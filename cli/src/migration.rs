@@ -3,7 +3,17 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error};
-use flotilla_api::v1::{Format, Node};
+use flotilla_api::{
+    state::NodeRole,
+    v1::{Format, ListNodesRequest, Node},
+};
+use flotilla_spec::{AppSpec, MalformedSpec};
+
+use crate::{
+    client::{Client, fleet},
+    cluster::finalize,
+    exit::{Exit, Failure},
+};
 
 /// The command that had the name, the name, and its replacement.
 const RENAMED: [(Option<&str>, &str, &str); 4] = [
@@ -34,7 +44,35 @@ pub(crate) fn removed_node(message: &str) -> Option<u64> {
 
 /// Whether `node` must be upgraded before the cluster can be finalized. The `format` of a 0.5 node lists none.
 pub(crate) fn is_outdated(format: &Format, node: &Node) -> bool {
-    format.outdated_nodes.contains(&node.name) || node.version.starts_with("0.5.")
+    format.outdated_nodes.contains(&node.name) || runs_0_5(node)
+}
+
+fn runs_0_5(node: &Node) -> bool {
+    node.version.starts_with("0.5.")
+}
+
+/// Fails if the responding node runs 0.5, which would not merge the tables of a spec. A later one refuses by itself
+/// while versions are mixed.
+pub(crate) async fn check_may_send_specs(client: &Client) -> Result<(), Failure> {
+    if finalize::fetch(client).await?.previous_release != "0.4" {
+        return Ok(());
+    }
+    let message = "the node runs 0.5, which reads specs by other rules than this CLI";
+    Err(Failure::new(Exit::Failed, message)
+        .code("E0310")
+        .help("upgrade all nodes first, or use the CLI of 0.5"))
+}
+
+pub(crate) type SpecParser = fn(&[u8]) -> Result<AppSpec, MalformedSpec>;
+
+/// Returns the parser for the specs that the leader describes. One of 0.5 sends them in the stored form.
+pub(crate) async fn spec_parser(client: &Client) -> SpecParser {
+    let listed = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
+    let is_old_leader = |node: &Node| node.role() == NodeRole::Leader && runs_0_5(node);
+    match listed.is_ok_and(|listed| listed.nodes.iter().any(is_old_leader)) {
+        true => AppSpec::from_stored,
+        false => AppSpec::from_json,
+    }
 }
 
 #[cfg(test)]

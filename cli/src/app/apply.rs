@@ -18,7 +18,7 @@ use crate::{
     follow::{RolloutRef, WaitUntil, follow},
     globals::GlobalArgs,
     humanize::plural,
-    json, regions,
+    json, migration, regions,
     spec_file::{self, SpecSet},
 };
 
@@ -227,6 +227,7 @@ pub(crate) async fn send(
     apps: Vec<AppChange>,
     sender: Sender,
 ) -> Result<ApplyAppsReply, Failure> {
+    migration::check_may_send_specs(client).await?;
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps, sender: sender.into() };
     let call = async |channel| {
         fleet(channel)

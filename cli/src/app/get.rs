@@ -13,6 +13,7 @@ use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    migration,
     output::OutputArg,
 };
 
@@ -50,12 +51,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             &entry.ok_or_else(|| no_such_version(&description, app, version))?.spec
         }
     };
-    let spec = || AppSpec::from_json(canonical).context("failed to parse the spec returned by the node");
+    let parse = migration::spec_parser(&client).await;
+    let spec = parse(canonical).context("failed to parse the spec returned by the node")?;
     let text = match globals.output_arg {
         // The bare spec without the JSON envelope, so that `app apply` can read it like the other formats.
-        OutputArg::Json => String::from_utf8_lossy(canonical).into_owned(),
-        OutputArg::Yaml => to_yaml(&spec()?),
-        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => to_toml(&spec()?),
+        OutputArg::Json => String::from_utf8_lossy(&spec.to_json()).into_owned(),
+        OutputArg::Yaml => to_yaml(&spec),
+        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => to_toml(&spec),
     };
     globals.output.print_file(&text)?;
     Ok(Exit::Done)
@@ -67,9 +69,10 @@ async fn print_all(client: &Client, globals: &GlobalArgs) -> Result<Exit, Failur
     let not_deleting = listed.apps.iter().filter(|app| app.state() != AppState::Deleting);
     let described =
         stream::iter(not_deleting.map(|app| describe(client, &app.name))).buffered(CONCURRENT_REQUESTS_MAX);
+    let parse = migration::spec_parser(client).await;
     let parse_spec = async |described: Result<AppDescription, Failure>| match described {
         Ok(description) => {
-            let spec = AppSpec::from_json(current_spec(globals, &description));
+            let spec = parse(current_spec(globals, &description));
             Ok(Some(spec.context("failed to parse a spec returned by the node")?))
         }
         Err(failure) if failure.exit == Exit::NotFound => Ok::<_, Failure>(None),

@@ -12,7 +12,7 @@ use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    json, spec_file,
+    json, migration, spec_file,
     style::Style,
 };
 
@@ -118,6 +118,7 @@ pub(crate) async fn fetch(
     specs: &Specs,
     sender: Sender,
 ) -> Result<Plan, Failure> {
+    migration::check_may_send_specs(client).await?;
     let acme = specs.acme.as_ref().and_then(|acme| serde_json::to_vec(acme).ok()).unwrap_or_default();
     let request =
         PlanAppsRequest { apps, modules: modules::pending(&specs.modules), sender: sender.into(), acme };

@@ -66,7 +66,9 @@ fn check_upgraded(format: &Format, nodes: &[Node]) -> Result<(), Failure> {
 }
 
 fn confirm(globals: &GlobalArgs, previous_release: &str) -> Result<(), Failure> {
-    let loss = format!("afterwards, no node can return to {previous_release}");
+    let loss = format!(
+        "afterwards, no node can return to {previous_release}, and its old processes end within a minute"
+    );
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!("finalizing needs --yes when stdin is not a terminal: {loss}"))
             .help("flotilla cluster finalize --yes"));

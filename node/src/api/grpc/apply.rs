@@ -140,7 +140,9 @@ pub(super) fn plan(
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
             let mut warnings = change_warnings(&caller.control, &fleet, &after, &names);
             if finalizes {
-                let loss = format!("no node can return to {PREVIOUS_RELEASE}");
+                let loss = format!(
+                    "no node can return to {PREVIOUS_RELEASE}, and its old processes end within a minute"
+                );
                 warnings.insert(0, format!("this apply finalizes the upgrade: afterwards, {loss}"));
             }
             let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);

@@ -35,6 +35,12 @@ async fn install(deployment: &mut Deployment, release: &'static str) {
                 .assert_exit(1)
                 .assert_contains("E0310");
             upgraded.run(["cluster", "finalize", "--yes"]).await.assert_exit(1).assert_contains("E0310");
+            let outdated = site::operator(&deployment.nodes[(first + 1) % 3].address.to_string());
+            outdated
+                .run(["app", "apply", "-f", "apps/api.toml"])
+                .await
+                .assert_exit(1)
+                .assert_contains("E0310");
         }
         if offset == 1 {
             restrictions::ban_pause_and_maintenance(deployment).await;
