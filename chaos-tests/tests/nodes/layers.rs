@@ -31,7 +31,7 @@ fn the_proxy_is_layered() {
         worker_services tls quic acme_challenge access_log upstream file_server auth policy phases generation port worker tcp udp http \
         accept event_loop control proxy hot_restart traffic_shift explain file_validation";
     let net = "concern protocol secret config_files certificate runtime metrics address happy_eyeballs ip_rules port_key proxy_protocol \
-        raw_io socket batch stream body_io close datagrams dns";
+        raw_io socket close batch stream body_io datagrams dns";
     check("node/net/src", &net.split_whitespace().collect::<Vec<_>>());
     check("node/proxy/src", &layers.split_whitespace().collect::<Vec<_>>());
 }

@@ -590,6 +590,7 @@ cells! {
 }
 
 impl LimitMetrics {
+    #[expect(clippy::new_without_default, reason = "it registers the counters")]
     pub fn new() -> LimitMetrics {
         let limit = |name| LocalCounter::new(counter!("flotilla_limit_hits_total", "limit" => name));
         LimitMetrics {

@@ -45,6 +45,11 @@ impl Buffer {
     }
 
     #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    #[inline]
     pub fn is_full(&self) -> bool {
         self.len == self.memory.len()
     }

@@ -118,6 +118,7 @@ struct TimerEntry {
 }
 
 impl Clock {
+    #[expect(clippy::new_without_default, reason = "it reads the time")]
     pub fn new() -> Clock {
         let wheel = (0..SLOTS).map(|_| Vec::new()).collect();
         Clock {
