@@ -5,7 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use flotilla_api::v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step};
 use flotilla_node_core::migration;
 use flotilla_raft_store::{
-    ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, Role, TrustChange,
+    ApplyResult, Change, Command, Fleet, GrantKind, Identity, Object, Reply, RequestId, Role, TrustChange,
 };
 use futures_util::Stream;
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ use crate::{
         users,
     },
     error::{ApiError, rejected},
+    host::clock,
     raft::peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
@@ -332,6 +333,10 @@ impl Cluster for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
+        // A leader of the previous release would report success without ending the token's certificates.
+        let fleet = self.shared.replica()?.fleet();
+        let change = users::revoke_token(&fleet, request.get_ref().id.clone())?;
+        fleet.admit(&Command { request: None, time: clock::now(), change }).map_err(ApiError::from)?;
         let (caller, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
         let change = users::revoke_token(&caller.fleet(), request.id)?;
         check_applied(caller.propose(request_id(request.request), change).await?)?;
