@@ -5,13 +5,12 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, Error};
 use flotilla_api::{
     state::NodeRole,
-    v1::{Format, ListNodesRequest, Node},
+    v1::{Format, GetFormatRequest, ListNodesRequest, Node, upgrades_client::UpgradesClient},
 };
 use flotilla_spec::{AppSpec, MalformedSpec};
 
 use crate::{
     client::{Client, fleet},
-    cluster::finalize,
     exit::{Exit, Failure},
 };
 
@@ -42,25 +41,22 @@ pub(crate) fn removed_node(message: &str) -> Option<u64> {
     message.strip_prefix("this node (id ")?.split_once(") was removed")?.0.parse().ok()
 }
 
-/// Whether `node` must be upgraded before the cluster can be finalized. The `format` of a 0.5 node lists none.
-pub(crate) fn is_outdated(format: &Format, node: &Node) -> bool {
-    format.outdated_nodes.contains(&node.name) || runs_0_5(node)
-}
-
-fn runs_0_5(node: &Node) -> bool {
-    node.version.starts_with("0.5.")
+/// Fails if the responding node runs 0.5, which describes the upgrade from 0.4.
+pub(crate) async fn fetch_format(client: &Client) -> Result<Format, Failure> {
+    let call = async |channel| UpgradesClient::new(channel).get_format(GetFormatRequest {}).await;
+    let format = client.read(call).await?;
+    if format.previous_release != "0.4" {
+        return Ok(format);
+    }
+    Err(Failure::new(Exit::Failed, "the node runs 0.5, and this command needs a fleet of this CLI's version")
+        .code("E0310")
+        .help("upgrade all nodes first, or use the CLI of 0.5"))
 }
 
 /// Fails if the responding node runs 0.5, which would not merge the tables of a spec. A later one refuses by itself
 /// while versions are mixed.
 pub(crate) async fn check_may_send_specs(client: &Client) -> Result<(), Failure> {
-    if finalize::fetch(client).await?.previous_release != "0.4" {
-        return Ok(());
-    }
-    let message = "the node runs 0.5, which reads specs by other rules than this CLI";
-    Err(Failure::new(Exit::Failed, message)
-        .code("E0310")
-        .help("upgrade all nodes first, or use the CLI of 0.5"))
+    fetch_format(client).await.map(drop)
 }
 
 pub(crate) type SpecParser = fn(&[u8]) -> Result<AppSpec, MalformedSpec>;
@@ -68,7 +64,7 @@ pub(crate) type SpecParser = fn(&[u8]) -> Result<AppSpec, MalformedSpec>;
 /// Returns the parser for the specs that the leader describes. One of 0.5 sends them in the stored form.
 pub(crate) async fn spec_parser(client: &Client) -> SpecParser {
     let listed = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
-    let is_old_leader = |node: &Node| node.role() == NodeRole::Leader && runs_0_5(node);
+    let is_old_leader = |node: &Node| node.role() == NodeRole::Leader && node.version.starts_with("0.5.");
     match listed.is_ok_and(|listed| listed.nodes.iter().any(is_old_leader)) {
         true => AppSpec::from_stored,
         false => AppSpec::from_json,

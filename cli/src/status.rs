@@ -17,7 +17,7 @@ use crate::{
     globals::GlobalArgs,
     health,
     humanize::rfc3339,
-    json,
+    json, migration,
     regions::{self, RegionOutput},
     watch::{CommandOutput, watch},
 };
@@ -109,7 +109,7 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
         client.read(async |channel| {
             domain::domains(channel).summarize_domains(SummarizeDomainsRequest::default()).await
         }),
-        finalize::fetch(&client),
+        migration::fetch_format(&client),
     ))
     .await;
     let mut rollouts = rollouts?.rollouts;

@@ -13,7 +13,7 @@ use crate::{
     globals::GlobalArgs,
     health,
     humanize::{age, bytes},
-    json,
+    json, migration,
     output::Output,
     regions::{self, RegionOutput},
     style::Style,
@@ -88,7 +88,7 @@ async fn fetch(globals: &GlobalArgs, client: &Client) -> Result<Fetched, Failure
     if let Some(health) = &mut health {
         health::add_context_to_hints(&mut health.problems, globals);
     }
-    Ok((reply, health, finalize::fetch(client).await.ok()))
+    Ok((reply, health, migration::fetch_format(client).await.ok()))
 }
 
 fn document(
