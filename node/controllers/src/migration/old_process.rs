@@ -1,23 +1,38 @@
-//! Replaced processes of version 0.5, which report no version and ignore [`Query::exit`].
+//! Decides for a replaced process of version 0.5, which cannot read a finalized fleet.
 
-use std::path::Path;
+use flotilla_raft_store::{Fleet, NodeId};
+use flotilla_spec::AppName;
 
-use flotilla_raft_store::{Fleet, PREVIOUS_RELEASE};
-
-use crate::restrictions::draining_activity::{Query, Reply, Socket};
-
-pub fn version(reply: &Reply) -> &str {
-    reply.version.as_deref().unwrap_or(PREVIOUS_RELEASE)
+/// Returns the apps that a process of `node` serves wrongly if it has followed the fleet only up to `before`.
+pub fn outdated_apps(before: &Fleet, fleet: &Fleet, node: NodeId) -> Vec<AppName> {
+    let served = |fleet: &Fleet, app: &AppName| {
+        fleet.assignments_of(node, app).next().and(fleet.live_app(app).ok()).map(|app| app.version)
+    };
+    let changed = fleet.apps_changed_on(node, before).into_iter();
+    changed.filter(|app| served(before, app) != served(fleet, app)).collect()
 }
 
-/// Makes a process close its sessions and exit. Version 0.5 can only abort one app at a time, and exits when it has no
-/// session left.
-pub async fn request_exit(socket: Socket, data_dir: &Path, fleet: &Fleet) {
-    let reply = socket.query(data_dir, &Query { exit: true, ..Query::default() }).await;
-    if reply.is_ok_and(|reply| reply.version.is_none()) {
-        for app in fleet.apps.keys() {
-            let abort = Query { app: app.to_string(), abort: true, ..Query::default() };
-            drop(socket.query(data_dir, &abort).await);
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Change;
+
+    use super::*;
+    use crate::{balancer::testing::Scenario, testing::app};
+
+    #[test]
+    fn a_change_outdates_only_its_own_app() {
+        let (mut scenario, node) = (Scenario::default(), NodeId(1));
+        for (name, port) in [("web", "80"), ("db", "81")] {
+            scenario.apply(name, port, "", &[node]);
         }
+        let before = scenario.log.fleet.clone();
+        scenario.roll_out("web");
+        scenario.roll_out("db");
+        assert!(outdated_apps(&before, &scenario.log.fleet, node).is_empty());
+
+        scenario.apply("web", "80", r#","description":"new""#, &[node]);
+        assert_eq!(outdated_apps(&before, &scenario.log.fleet, node), [app("web")]);
+        scenario.log.apply(Change::DeleteApp { app: app("db"), if_version: None }).unwrap();
+        assert_eq!(outdated_apps(&before, &scenario.log.fleet, node), [app("db"), app("web")]);
     }
 }

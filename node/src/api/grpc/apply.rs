@@ -1,7 +1,7 @@
 //! Builds the Raft command for an `app apply` request: parses and validates the app specs, and chooses the nodes that
 //! run each app.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1::{self, Sender};
 use flotilla_raft_store::{
@@ -134,17 +134,12 @@ pub(super) fn plan(
     }
     let command = Command { request: None, time: caller.now(), change };
     let finalizes = matches!(after.admit(&command).map_err(ApiError::from)?, Admission::ProposeAfter(_));
+    let before = if finalizes { Cow::Borrowed(&*fleet) } else { fleet.finalized() };
     let mut after = after.finalized().into_owned();
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => {
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
-            let mut warnings = change_warnings(&caller.control, &fleet, &after, &names);
-            if finalizes {
-                let loss = format!(
-                    "no node can return to {PREVIOUS_RELEASE}, and its old processes end within a minute"
-                );
-                warnings.insert(0, format!("this apply finalizes the upgrade: afterwards, {loss}"));
-            }
+            let warnings = change_warnings(&caller.control, &before, &after, &names);
             let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);
             Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), ..plan })
         }
@@ -191,6 +186,9 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
     if let Some(more @ 1..) = warnings.len().checked_sub(TRAFFIC_WARNINGS_MAX) {
         warnings.truncate(TRAFFIC_WARNINGS_MAX);
         warnings.push(format!("apps of teams lose {more} more hosts in this way"));
+    }
+    if after.is_finalized() && !before.is_finalized() {
+        warnings.push(format!("this apply finalizes the upgrade: no node can return to {PREVIOUS_RELEASE}"));
     }
     warnings
         .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));

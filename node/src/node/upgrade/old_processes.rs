@@ -1,14 +1,15 @@
-//! Lists the processes that reloads have replaced, and ends them early where that cannot be avoided: the oldest when a
-//! reload needs their room, and those that have been unable to read the cluster state for [`UNFOLLOWED_MAX`].
+//! Lists the processes that reloads have replaced, and ends sessions early where that cannot be avoided: those of the
+//! oldest process when a reload needs its room, and those of an app whose change a process cannot read.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use flotilla_api::v1::OldProcess;
 use flotilla_node_controllers::migration::old_process;
-use flotilla_raft_store::{Fleet, LastKnownGood};
+use flotilla_raft_store::{Fleet, LastKnownGood, PREVIOUS_RELEASE};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -21,6 +22,8 @@ use tracing::warn;
 
 use super::{replaced::UNFOLLOWED_MAX, supervisor};
 use crate::restrictions::draining_activity::{self, PROCESSES_MAX, Query, Socket};
+
+mod migration;
 
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,7 +40,7 @@ pub(super) async fn make_room(data_dir: &Path, supervisor: Pid, fleet: &Fleet, f
     }
 }
 
-/// Keeps `listed` current.
+/// Keeps `listed` current, and gives outdated sessions [`UNFOLLOWED_MAX`].
 pub(in crate::node) async fn watch(
     data_dir: PathBuf,
     supervisor: Pid,
@@ -46,27 +49,31 @@ pub(in crate::node) async fn watch(
 ) -> anyhow::Result<()> {
     // The process that has just been replaced has yet to open its socket.
     let complete_at = Instant::now() + LIST_INTERVAL;
-    let mut unreadable_since = None;
+    let (mut before, mut outdated_at) = (served.borrow().fleet.clone(), BTreeMap::new());
     loop {
+        let LastKnownGood { identity, fleet } = served.borrow().clone();
+        if !fleet.is_readable_by(PREVIOUS_RELEASE) {
+            for app in old_process::outdated_apps(&before, &fleet, identity.node) {
+                outdated_at.entry(app).or_insert_with(Instant::now);
+            }
+        }
+        let overdue = Vec::from_iter(outdated_at.extract_if(.., |_, at| at.elapsed() >= UNFOLLOWED_MAX));
         let mut all = Vec::new();
         for socket in oldest_first(&data_dir).await {
             let Ok(reply) = socket.query(&data_dir, &Query::default()).await else { continue };
-            let version = old_process::version(&reply).to_owned();
-            let fleet = served.borrow().fleet.clone();
-            if fleet.is_readable_by(&version)
-                || unreadable_since.get_or_insert_with(Instant::now).elapsed() < UNFOLLOWED_MAX
-            {
-                let (connections, replaced_ms) = (reply.connections, reply.replaced_ms);
-                all.push(OldProcess { pid: socket.pid, version, connections, replaced_ms });
-            } else {
-                warn!(
-                    pid = socket.pid,
-                    version,
-                    "ending an old process and its sessions: it cannot read the fleet's format level"
-                );
-                end(&data_dir, socket, supervisor, &fleet).await;
+            let (pid, version) = (socket.pid, migration::version(&reply).to_owned());
+            for (app, _) in overdue.iter().filter(|_| !fleet.is_readable_by(&version)) {
+                warn!(pid, version, %app, "closing the app's sessions in an old process that cannot read its change");
+                migration::abort(socket, &data_dir, app).await;
             }
+            all.push(OldProcess {
+                pid,
+                version,
+                connections: reply.connections,
+                replaced_ms: reply.replaced_ms,
+            });
         }
+        before = fleet;
         let is_complete = Instant::now() >= complete_at;
         if is_complete || all.iter().any(|old| old.connections > 0) {
             listed.send_replace(Some(all));
@@ -90,7 +97,7 @@ async fn oldest_first(data_dir: &Path) -> Vec<Socket> {
 /// A stop signal would not do, because a process passes it on to its successors.
 async fn end(data_dir: &Path, socket: Socket, supervisor: Pid, fleet: &Fleet) {
     let ended = async {
-        old_process::request_exit(socket, data_dir, fleet).await;
+        migration::request_exit(socket, data_dir, fleet).await;
         while socket.is_open(data_dir).await {
             sleep(POLL_INTERVAL).await;
         }

@@ -68,7 +68,7 @@ async fn upgrade(deployment: &mut Deployment) {
 async fn finalize(deployment: &mut Deployment) {
     site::edit("apps/wiki.toml", "name    = \"wiki\"", "name = \"wiki\"\ndescription = \"finalizes\"");
     flotilla("app plan -f apps/wiki.toml").await.assert_contains("this apply finalizes the upgrade");
-    flotilla("app apply -f apps/wiki.toml").await;
+    flotilla("app apply -f apps/wiki.toml").await.assert_contains("this apply finalizes the upgrade");
     flotilla("cluster status").await.assert_contains("a downgrade to 0.5 is no longer possible");
     flotilla("cluster finalize").await.assert_contains("nothing changed");
 
