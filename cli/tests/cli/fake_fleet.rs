@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use flotilla_api::v1::{fleet_server::FleetServer, *};
+use flotilla_api::v1::{fleet_server::FleetServer, upgrades_server::UpgradesServer, *};
 use tokio::{net::TcpListener, process::Command, task::JoinSet};
 use tokio_stream::{Stream, StreamExt as _, wrappers::TcpListenerStream};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
@@ -57,6 +57,7 @@ impl FakeFleet {
         let script = Arc::new(script);
         let server = tonic::transport::Server::builder()
             .add_service(FleetServer::new(Service(script.clone())))
+            .add_service(UpgradesServer::new(Service(script.clone())))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let mut serving = JoinSet::new();
         serving.spawn(async { server.await.unwrap() });
@@ -120,6 +121,17 @@ struct Service(Arc<Script>);
 impl Service {
     fn record_write(&self, request: Option<RequestId>) {
         self.0.writes.lock().unwrap().push(request.expect("every write has a request id"));
+    }
+}
+
+#[tonic::async_trait]
+impl upgrades_server::Upgrades for Service {
+    async fn get_format(&self, _: Request<GetFormatRequest>) -> Reply<Format> {
+        Ok(Response::new(Format::default()))
+    }
+
+    async fn finalize(&self, _: Request<FinalizeRequest>) -> Reply<Format> {
+        Err(Status::unimplemented("not scripted"))
     }
 }
 
