@@ -641,10 +641,7 @@ impl Node {
         let (listed, old_processes) = watch::channel((!self.upgrades.is_successor()).then(Vec::new));
         if self.upgrades.is_successor() {
             let (data_dir, served) = (config.data_dir.clone(), serving.desired.subscribe());
-            tasks.spawn(
-                "old processes",
-                upgrade::old_processes::watch(data_dir, self.upgrades.supervisor, served, listed),
-            );
+            tasks.spawn("old processes", upgrade::old_processes::watch(data_dir, served, listed));
         }
         tasks.spawn("serving", serving.publish_applied(replica.clone()));
         tasks.spawn(

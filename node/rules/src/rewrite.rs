@@ -236,7 +236,7 @@ impl HeaderEdits {
             && other.secrets.0.iter().all(|header| self.secrets.0.contains(header))
     }
 
-    /// Takes from `values` the expansion of each of [`Self::templates`].
+    /// Takes from `values` the expansion of each of `Self::templates`.
     pub fn apply_to_response(&self, head: &mut Head, values: &mut std::slice::Iter<'_, Option<Vec<u8>>>) {
         self.remove_headers(head);
         for ((name, text), template) in self.to_add.iter().zip(&self.templates) {

@@ -93,7 +93,7 @@ impl BatchedSocket {
         self.0.try_read(buffer)
     }
 
-    /// Like [`ReadBuffer::poll_fill_at_most`], but takes a buffer from the pool only once the socket is readable.
+    /// Like `ReadBuffer::poll_fill_at_most`, but takes a buffer from the pool only once the socket is readable.
     #[inline(never)]
     pub fn poll_fill(
         &self,

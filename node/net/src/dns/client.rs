@@ -1,7 +1,7 @@
 //! DNS client: a query is sent over UDP, retried over TCP if the response is truncated, and sent to the next server if
 //! one fails, as in resolv.conf(5).
 //!
-//! [`classify_response`] and [`merge_responses`], which are pure, interpret the responses. The hickory crate implements
+//! `classify_response` and `merge_responses`, which are pure, interpret the responses. The hickory crate implements
 //! the wire format. Its resolver is not used, because it finds other addresses than glibc for some names.
 
 use std::{

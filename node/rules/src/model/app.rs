@@ -47,7 +47,7 @@ pub struct App {
     pub error_pages: Vec<ErrorPage>,
     pub trace: Option<Trace>,
     pub metrics: MetricsDetail,
-    /// The names of [`Layers`](crate::Layers), the outermost first.
+    /// The names of `Layers`, the outermost first.
     pub layers: Vec<String>,
 }
 

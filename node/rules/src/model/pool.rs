@@ -122,7 +122,7 @@ impl PoolSettings {
         }
     }
 
-    /// The name of the pool's entry in [`Strategies`](crate::Strategies). Failover leaves it one target to pick.
+    /// The name of the pool's entry in `Strategies`. Failover leaves it one target to pick.
     pub fn strategy(&self) -> &str {
         if self.balance.is_failover() { "p2c" } else { self.balance.policy.name() }
     }

@@ -47,7 +47,7 @@ pub struct RouteRequest<'a> {
     pub head: Option<&'a Head>,
     /// Counts CEL expressions that failed to evaluate.
     pub eval_failures: Option<&'a LocalCounter>,
-    /// Set if no route is safe for the request; see [`OnFailure::Reject`] and [`Role::Both`].
+    /// Set if no route is safe for the request; see `OnFailure::Reject` and `Role::Both`.
     pub must_reject: Option<&'a Cell<bool>>,
     /// The routes before this index that may pass a request on have done so, as one with `fall_through` does that lacks the file.
     pub missed_before: usize,

@@ -43,7 +43,6 @@ pub(super) async fn make_room(data_dir: &Path, supervisor: Pid, fleet: &Fleet, f
 /// Keeps `listed` current, and gives outdated sessions [`UNFOLLOWED_MAX`].
 pub(in crate::node) async fn watch(
     data_dir: PathBuf,
-    supervisor: Pid,
     served: watch::Receiver<LastKnownGood>,
     listed: watch::Sender<Option<Vec<OldProcess>>>,
 ) -> anyhow::Result<()> {
