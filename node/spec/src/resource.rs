@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn every_field_that_can_hold_a_name_is_classified() {
         const INERT_TYPES: &str = "bool u8 u16 u32 u64 f64 Duration IpAddr IpNet AppName CheckKind ChallengeKind ClientAuth \
-            ContentCoding Family FilterFailure HashOn JwtAlgorithm LimitScope LogField LogFormat MetricsDetail Policy ProbeKind \
+            ContentCoding Family FilterFailure HashOn JwtAlgorithm LimitScope LogField LogFormat MaxParallel MetricsDetail Policy ProbeKind \
             ProbeType Protocol ProxyMode RateKey RedirectHttps Replicas ResolveMode RetryMethods RetryOn RolloutStrategy \
             ReplicationRole SameSite Scheme SendProxy Spread TlsVersion UpstreamHost UpstreamProtocol Option Vec";
         let is_inert = |ty: &str| {

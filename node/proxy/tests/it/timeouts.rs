@@ -94,7 +94,7 @@ const TESTS: &[(&str, &str, &str)] = &[
         "net/src/socket.rs",
         "durations_for_the_kernel_are_rounded_up",
     ),
-    ("sticky_cookie.max_age", "proxy/src/upstream/sticky.rs", "max_age_is_rounded_up"),
+    ("sticky_cookie.max_age", "rules/src/sticky_cookie.rs", "max_age_is_rounded_up"),
     ("cors.max_age", "rules/src/cors.rs", "max_age_is_rounded_up"),
     ("response_headers.hsts", "rules/src/model/app_headers.rs", "hsts_is_rounded_up"),
     (
