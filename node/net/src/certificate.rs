@@ -142,7 +142,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 /// Returns the crypto provider for all TLS of the data plane, regardless of the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
     use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
-    // rustls ranks P-384 second, which is slow, and costs most clients a round trip for its key share.
+    // The order of a client's offer. rustls has the slow P-384 second.
     let kx_groups =
         vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     Arc::new(CryptoProvider { kx_groups, ..default_provider() })

@@ -29,7 +29,10 @@ use flotilla_net::{
 };
 use flotilla_rules::model::{CertificateSource, TlsSettings};
 use flotilla_spec::{ClientAuth, TlsVersion, tls_algorithms::Algorithms};
-use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
+use rustls::{
+    NamedGroup, ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider,
+    server::NoServerSessionStorage,
+};
 use sha2::{Digest as _, Sha256};
 
 use crate::limit::lock;
@@ -71,6 +74,9 @@ pub(crate) struct Tls {
 /// The server config, certificates and client policy loaded from the TLS files of a port.
 pub(crate) struct Settings {
     server: Arc<ServerConfig>,
+    /// For clients that offer one of its groups. Where it may, rustls chooses P-384 over x25519 and P-256, which is slow, and
+    /// costs most clients a round trip for its key share.
+    without_p384: Option<Arc<ServerConfig>>,
     resolver: Arc<Resolver>,
     pub(crate) policy: Arc<Policy>,
 }
@@ -287,35 +293,49 @@ impl Settings {
             (Algorithms::allowed_by(&config.spec), Arc::unwrap_or_clone(provider()));
         provider.cipher_suites.retain(|suite| allowed.includes(Algorithms::of([suite.suite().into()])));
         provider.kx_groups.retain(|group| allowed.includes(Algorithms::of([group.name().into()])));
-        let builder = ServerConfig::builder_with_provider(provider.into())
-            .with_protocol_versions(versions(config.spec.min_version))
-            .map_err(|error| error.to_string())?;
-        let builder = match &policy.verifier {
-            None => builder.with_no_client_auth(),
-            Some(verifier) => builder.with_client_cert_verifier(Arc::clone(verifier)),
-        };
-        let mut server = builder.with_cert_resolver(Arc::clone(&resolver) as _);
-        server.alpn_protocols = alpn(config);
-        // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
-        server.session_storage = Arc::new(NoServerSessionStorage {});
         // A resumed session skips client verification, so tickets must not outlive the policy.
-        server.ticketer = match previous.filter(|previous| previous.policy.id == policy.id) {
+        let ticketer = match previous.filter(|previous| previous.policy.id == policy.id) {
             Some(previous) => Arc::clone(&previous.server.ticketer),
             None => {
                 Arc::new(Ticketer::new(tickets, policy.source.as_deref()).map_err(|error| error.to_string())?)
             }
         };
-        Ok(Settings { server: Arc::new(server), resolver, policy })
+        let build = |provider: CryptoProvider| {
+            let builder = ServerConfig::builder_with_provider(provider.into())
+                .with_protocol_versions(versions(config.spec.min_version))
+                .map_err(|error| error.to_string())?;
+            let builder = match &policy.verifier {
+                None => builder.with_no_client_auth(),
+                Some(verifier) => builder.with_client_cert_verifier(Arc::clone(verifier)),
+            };
+            let mut server = builder.with_cert_resolver(Arc::clone(&resolver) as _);
+            server.alpn_protocols = alpn(config);
+            // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.ticketer = Arc::clone(&ticketer);
+            Ok::<_, String>(Arc::new(server))
+        };
+        let server = build(provider.clone())?;
+        provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        // That fails if no group is left.
+        let without_p384 = build(provider).ok();
+        Ok(Settings { server, without_p384, resolver, policy })
     }
 
-    /// Returns the rustls server configuration for one TLS handshake. `address` is the local IP address that a client
-    /// without a server name (SNI) has connected to.
-    pub(crate) fn server(&self, address: Option<IpAddr>) -> Arc<ServerConfig> {
+    /// Returns the rustls server configuration for the handshake of a client that has `offered` these groups. `address` is
+    /// the local IP address that a client without a server name (SNI) has connected to.
+    pub(crate) fn server(&self, offered: &[NamedGroup], address: Option<IpAddr>) -> Arc<ServerConfig> {
+        let is_enough = |server: &&Arc<ServerConfig>| {
+            let mut groups = server.crypto_provider().kx_groups.iter().map(|group| group.name());
+            // TLS 1.2 cannot use the post-quantum group.
+            groups.any(|group| !group.post_quantum_secure() && offered.contains(&group))
+        };
+        let server = self.without_p384.as_ref().filter(is_enough).unwrap_or(&self.server);
         let address = address.map(|address| address.to_string());
         let Some(address) = address.filter(|address| self.resolver.best(address).is_some()) else {
-            return Arc::clone(&self.server);
+            return Arc::clone(server);
         };
-        let mut server = ServerConfig::clone(&self.server);
+        let mut server = ServerConfig::clone(server);
         server.cert_resolver = Arc::new(AddressResolver { resolver: Arc::clone(&self.resolver), address });
         Arc::new(server)
     }

@@ -3,12 +3,15 @@
 //! Pure, and bounded in size. The ClientHello is sent unencrypted (RFC 8446 §4.1.2, RFC 6066 §3), possibly in several
 //! records. Only the parts that routing needs are validated here; the TLS server validates the rest.
 
+use rustls::NamedGroup;
+
 /// Maximum number of bytes read for a ClientHello. Even with large post-quantum key shares, a ClientHello is below 2 KiB.
 pub(crate) const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 const HANDSHAKE: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: u16 = 0;
+const SUPPORTED_GROUPS: u16 = 10;
 const HOST_NAME: u8 = 0;
 /// Maximum payload of a plaintext TLS record, in bytes (RFC 8446 §5.1).
 const RECORD_BYTES_MAX: usize = 1 << 14;
@@ -74,8 +77,19 @@ fn incomplete(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
     if bytes.len() < HELLO_BYTES_MAX { Ok(PeekResult::Incomplete) } else { Err(InvalidHello) }
 }
 
+/// Returns the key exchange groups that a complete ClientHello message offers.
+pub(crate) fn offered_groups(message: &[u8]) -> Option<Vec<NamedGroup>> {
+    let groups = Reader(extension(message.get(4..)?, SUPPORTED_GROUPS)??).read_vec16()?;
+    Some(groups.as_chunks().0.iter().map(|group| u16::from_be_bytes(*group).into()).collect())
+}
+
 /// Returns the server name of a complete ClientHello. The outer `None` means that the message is malformed.
 fn parse_hello(hello: &[u8]) -> Option<Option<String>> {
+    extension(hello, SERVER_NAME)?.map_or(Some(None), parse_server_name)
+}
+
+/// The outer `None` means that the message is malformed.
+fn extension(hello: &[u8], wanted: u16) -> Option<Option<&[u8]>> {
     let mut hello = Reader(hello);
     hello.take(2 + 32)?;
     let _session_id = hello.read_vec8()?;
@@ -88,8 +102,8 @@ fn parse_hello(hello: &[u8]) -> Option<Option<String>> {
     while !extensions.0.is_empty() {
         let kind = extensions.read_u16()?;
         let body = extensions.read_vec16()?;
-        if kind == SERVER_NAME {
-            return parse_server_name(body);
+        if kind == wanted {
+            return Some(Some(body));
         }
     }
     Some(None)
@@ -169,6 +183,12 @@ mod tests {
             bytes.extend_from_slice(part);
         }
         bytes
+    }
+
+    #[test]
+    fn the_offered_groups_are_read() {
+        let offered = rustls::crypto::aws_lc_rs::DEFAULT_KX_GROUPS.iter().map(|group| group.name());
+        assert_eq!(offered_groups(&hello("a.test")[5..]), Some(offered.collect()));
     }
 
     #[test]

@@ -252,7 +252,8 @@ async fn negotiate(
         return Err(HandshakeError::AlreadyHandled);
     }
     flotilla_net::runtime::heavy::next_slice().await;
-    let stream = hello.into_stream(settings.server(name.address())).await?;
+    let server = settings.server(hello.client_hello().named_groups().unwrap_or_default(), name.address());
+    let stream = hello.into_stream(server).await?;
     let (_, session) = stream.get_ref();
     let version = match session.protocol_version() {
         Some(ProtocolVersion::TLSv1_3) => TlsVersion::V13,

@@ -61,6 +61,7 @@ impl ConfigSelector {
     fn select_session(
         &self,
         name: Option<&str>,
+        hello: &[u8],
         version: u32,
         parameters: &TransportParameters,
     ) -> Result<Box<dyn crypto::Session>, TransportError> {
@@ -69,7 +70,8 @@ impl ConfigSelector {
         let active = active.ok_or_else(|| alert(UNRECOGNIZED_NAME, "no app has the name"))?;
         let tls = active.listener_filters.as_ref().and_then(|filters| filters.tls.as_ref());
         let tls = tls.ok_or_else(|| alert(UNRECOGNIZED_NAME, "the port no longer terminates TLS"))?;
-        let config = QuicServerConfig::try_from(tls.current().server(name.address()))
+        let groups = client_hello::offered_groups(hello).unwrap_or_default();
+        let config = QuicServerConfig::try_from(tls.current().server(&groups, name.address()))
             .map_err(|_| alert(INTERNAL_ERROR, "no cipher suite for Initial packets"))?;
         Ok(crypto::ServerConfig::start_session(Arc::new(config), version, parameters))
     }
@@ -170,7 +172,8 @@ impl crypto::Session for LazySession {
             Ok(PeekResult::Complete(name)) => name,
             Err(error) => return Err(alert(DECODE_ERROR, &error.to_string())),
         };
-        let mut session = self.selector.select_session(name.as_deref(), self.version, &self.parameters)?;
+        let mut session =
+            self.selector.select_session(name.as_deref(), hello, self.version, &self.parameters)?;
         let result = session.read_handshake(hello);
         self.stage = SessionStage::Started(session);
         result
