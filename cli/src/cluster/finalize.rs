@@ -26,8 +26,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let before = migration::fetch_format(&client).await?;
-    // While a node is outdated, the call is refused.
-    if before.downgrade_possible && before.outdated_nodes.is_empty() && !args.yes {
+    if before.downgrade_possible && !args.yes {
         confirm(globals, &before.previous_release)?;
     }
     let request = FinalizeRequest { request: Some(client.request_id()) };
