@@ -45,7 +45,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     flotilla("--addr 10.0.0.11 cluster restore fra.flotilla --yes").await;
     as_deployer("app plan -f apps/api.toml").await;
     assert_eq!(flotilla("team list -o json").await.json(), teams_before);
-    check_teams().await;
+    check_teams(deployment).await;
     // The operators' script still rotates a secret that they have handed to a team.
     flotilla("secret put users -f secrets/users").await;
     // A backup contains the serving version, not the apply that failed after it.

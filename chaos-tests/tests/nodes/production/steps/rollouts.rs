@@ -17,7 +17,7 @@ pub(super) async fn apply(deployment: &mut Deployment) {
     switch_api(deployment, "app apply -f apps/api.toml").await;
     let error = try_as_deployer("app rollback postgres").await.unwrap_err();
     assert!(error.contains("E060"), "the deployer must be refused for an app of another team: {error}");
-    check_teams().await;
+    check_teams(deployment).await;
 }
 
 /// Undoes [`apply`].
@@ -30,7 +30,9 @@ async fn switch_api(deployment: &mut Deployment, command: &str) {
     for host in ["10.0.1.31", "10.0.1.32"] {
         site::edit("apps/api.toml", &format!("{host}:{old}"), &format!("{host}:{new}"));
     }
-    as_deployer(command).await;
+    // A CLI sends no spec to the nodes of an earlier release.
+    let result = try_with_release(deployment.nodes[0].release, command).await;
+    result.unwrap_or_else(|output| panic!("`{command}` failed:\n{output}"));
     deployment.expected.versions.insert("api", new);
 }
 
@@ -140,20 +142,25 @@ pub(super) async fn as_deployer(arguments: &str) {
 }
 
 /// Checks that the CI user sees only its own team's apps and cannot change another team's app.
-pub(super) async fn check_teams() {
+pub(super) async fn check_teams(deployment: &Deployment) {
     let list = try_as_deployer("app list --no-headers").await.unwrap();
     let apps: Vec<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(apps, ["api", "shop"]);
-    let error = try_as_deployer("app apply -f apps/chat.toml").await.unwrap_err();
+    let error =
+        try_with_release(deployment.nodes[0].release, "app apply -f apps/chat.toml").await.unwrap_err();
     assert!(error.contains("does not belong to team shop"), "{error}");
 }
 
 /// Runs a command with the CI user's token, in an empty home directory.
 async fn try_as_deployer(arguments: &str) -> Result<String, String> {
+    try_with_release("a", arguments).await
+}
+
+async fn try_with_release(release: &str, arguments: &str) -> Result<String, String> {
     let script = format!(
         "cd {WORK}; export HOME=$(mktemp -d -p /run/site) FLOTILLA_TOKEN_FILE=ci.token FLOTILLA_ADDR={NODE_ADDRESSES}
          timeout 120 {} {arguments}",
-        site::binary("a")
+        site::binary(release)
     );
     // On a busy machine the command's connect timeout can be too short.
     wait_until(&format!("`{arguments}` reaches a node"), async || match try_sh(&script).await {
