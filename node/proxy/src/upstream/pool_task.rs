@@ -43,7 +43,7 @@ use super::{
     life_cycle::NameState,
     outlier::{self, Ejection},
     resolve::{Query, QueryKind},
-    select::{self, Selection},
+    select::Selection,
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::tls::upstream::UpstreamTransport;
@@ -102,6 +102,8 @@ pub(super) struct PoolTask {
     choice: failover::OwnChoice,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
+    /// The published weights are at least those of this time.
+    published_at: Instant,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
     overrides: Arc<TargetOverrides>,
     /// Messages about endpoint state changes since the last notification, for the app's log.
@@ -191,6 +193,7 @@ impl PoolTask {
             rounds: Rounds::default(),
             choice: failover::OwnChoice::default(),
             published: None,
+            published_at: Instant::now(),
             overrides: Arc::default(),
             log_messages: Vec::new(),
         };
@@ -232,9 +235,10 @@ impl PoolTask {
             }
             extra_checks.extend(self.start_round());
             let due = self.due.first().filter(|_| checks.len() < CHECKS_PER_UPSTREAM_MAX).map(|(at, _)| *at);
+            let slow_start_step = self.next_slow_start_step();
             let due = due
                 .into_iter()
-                .chain(self.next_slow_start_step())
+                .chain(slow_start_step)
                 .chain(self.next_evaluation_at())
                 .chain(self.rounds.next_at(self.check.interval))
                 .min();
@@ -288,7 +292,9 @@ impl PoolTask {
                 }
                 // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
                 // ejection.
-                () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
+                () = timer, if due.is_some() => {
+                    self.evaluate_outcomes() | slow_start_step.is_some_and(|at| at <= Instant::now())
+                }
             };
             if has_changed && self.config.resolve.mode == ResolveMode::First {
                 self.update_targets();
@@ -746,33 +752,6 @@ impl PoolTask {
             }
         }
         has_changed
-    }
-
-    /// Whether any endpoint is in slow start and so gets less than its full weight.
-    fn is_in_slow_start(&self) -> bool {
-        !self.config.balance.slow_start.is_zero()
-            && self.endpoints.values().any(|endpoint_state| endpoint_state.slow_start_since.is_some())
-    }
-
-    /// Returns when the next endpoint in slow start gains another tenth of its weight. Ends the slow start of endpoints
-    /// that have reached their full weight.
-    fn next_slow_start_step(&mut self) -> Option<Instant> {
-        let slow_start = self.config.balance.slow_start;
-        if slow_start.is_zero() {
-            return None;
-        }
-        let now = Instant::now();
-        let mut next: Option<Instant> = None;
-        for endpoint_state in self.endpoints.values_mut() {
-            let Some(since) = endpoint_state.slow_start_since else { continue };
-            let mut steps = (1..=select::FULL_WEIGHT_TENTHS)
-                .map(|tenth| since + slow_start * tenth / select::FULL_WEIGHT_TENTHS);
-            match steps.find(|at| *at > now) {
-                Some(step) => next = Some(next.map_or(step, |next| next.min(step))),
-                None => endpoint_state.slow_start_since = None,
-            }
-        }
-        next
     }
 
     fn has_health_checks(&self) -> bool {

@@ -23,6 +23,7 @@ use crate::upstream::{
 impl PoolTask {
     /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
     pub(super) fn publish(&mut self) -> bool {
+        self.published_at = Instant::now();
         let (endpoints, selection, displaced) = match self.config.balance.is_failover() {
             true => self.select_active(),
             false => {
@@ -63,6 +64,13 @@ impl PoolTask {
             old_status.store(Arc::new(status));
         }
         !(is_same_set && is_same_status)
+    }
+
+    /// Returns when the published weight of an endpoint in slow start is outdated. That may be in the past.
+    pub(super) fn next_slow_start_step(&self) -> Option<Instant> {
+        let slow_start = Some(self.config.balance.slow_start).filter(|time| !time.is_zero())?;
+        let starts = self.endpoints.values().filter_map(|endpoint_state| endpoint_state.slow_start_since);
+        starts.filter_map(|since| step_after(slow_start, since, self.published_at)).min()
     }
 
     /// Returns all of the pool's endpoints without duplicates, and the subset that the load balancer may currently
@@ -253,9 +261,28 @@ fn slow_start_tenths(slow_start: Duration, since: Option<Instant>, now: Instant)
     tenths.and_then(|tenths| u32::try_from(tenths).ok()).unwrap_or(full).clamp(1, full)
 }
 
+/// Returns when [`slow_start_tenths`] next takes a step, or `None` if it had taken the last one by `time`.
+fn step_after(slow_start: Duration, since: Instant, time: Instant) -> Option<Instant> {
+    let full = select::FULL_WEIGHT_TENTHS;
+    let tenths = slow_start_tenths(slow_start, Some(since), time);
+    (tenths < full).then(|| since + slow_start * (tenths + 1) / full + Duration::from_nanos(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_step_is_due_until_the_full_weight_is_published() {
+        let start = Instant::now();
+        for slow_start in [Duration::from_nanos(1_000_003), Duration::from_secs(30)] {
+            let steps =
+                std::iter::successors(Some(start), |published| step_after(slow_start, start, *published));
+            let tenths =
+                steps.take(20).map(|published| slow_start_tenths(slow_start, Some(start), published));
+            assert_eq!(Vec::from_iter(tenths), Vec::from_iter(1..=10));
+        }
+    }
 
     #[test]
     fn slow_start_ends_on_time() {
