@@ -61,9 +61,7 @@ pub fn decode_results(bytes: &[u8]) -> Result<Vec<ApplyResult>, DecodeError> {
 }
 
 pub fn encode_fleet(fleet: &Fleet) -> Vec<u8> {
-    let mut snapshot = fleet::wire::Fleet::from(fleet);
-    migration::wire::write_snapshot(fleet, &mut snapshot);
-    encode_message(&snapshot)
+    encode_message(&migration::wire::write_snapshot(fleet))
 }
 
 pub fn decode_fleet(bytes: &[u8]) -> Result<Fleet, DecodeError> {

@@ -238,7 +238,7 @@ impl Fleet {
         let has_clock = self.follows(Rule::MonotonicClock);
         let time = if has_clock { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
-        let result = self.apply_change(at, &command.change);
+        let result = self.apply_change(at, &migration::read_change(&command.change));
         if result.is_ok() {
             self.record_writer(&command.change);
             self.record_change(&command.change);

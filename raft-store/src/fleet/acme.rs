@@ -8,8 +8,7 @@ use flotilla_spec::{Acme, ChallengeKind};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp,
-    migration::wire::certificates::{StoredOpenOrder, empty_as_none},
+    ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp, migration::wire::certificates::empty_as_none,
 };
 use crate::{Rejection, Reply};
 
@@ -47,19 +46,23 @@ pub struct Order {
 
 /// An order that has been created on the ACME server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredOpenOrder", into = "StoredOpenOrder")]
+#[serde(deny_unknown_fields)]
 pub struct OpenOrder {
+    #[serde(default, skip_serializing_if = "Authority::is_first")]
     pub authority: Authority,
     pub url: String,
     /// The private key for the new certificate in PEM, encrypted with the cluster's data key.
     pub key: Blob,
     /// The ACME challenge to respond to; `None` if the ACME server already has a valid authorization for the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<Challenge>,
 }
 
 /// One of the CAs in `[acme]`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Authority {
+    #[default]
     First,
     Fallback,
 }
@@ -123,6 +126,10 @@ pub enum OrderChange {
 
 impl Authority {
     pub const ALL: [Self; 2] = [Self::First, Self::Fallback];
+
+    fn is_first(&self) -> bool {
+        *self == Self::First
+    }
 }
 
 impl Order {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp,
-    migration::wire::certificates::{LegacyPut, StoredCertificate},
+    migration::wire::certificates::LegacyPut,
 };
 use crate::{Rejection, Reply};
 
@@ -19,7 +19,7 @@ const CERTIFICATES_MAX: usize = 100_000;
 
 /// A TLS certificate chain and its encrypted private key, as stored in the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredCertificate", into = "StoredCertificate")]
+#[serde(deny_unknown_fields)]
 pub struct Certificate {
     /// The certificate chain in PEM, leaf first, each certificate followed by its issuer.
     pub chain: String,
@@ -27,9 +27,11 @@ pub struct Certificate {
     pub key: Blob,
     pub origin: Origin,
     /// The ACME directory of its CA, if it was ordered while there was a fallback CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
     /// When the certificate was stored, on the cluster's monotonic clock. Set by the state machine, not by the
     /// proposer.
+    #[serde(default)]
     pub since: Timestamp,
 }
 

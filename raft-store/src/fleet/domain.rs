@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Blob, Challenge, Fleet, LogPosition, OpenOrder, Order, Timestamp,
-    migration::wire::certificates::{StoredDnsMismatch, empty_as_none},
+    migration::wire::certificates::empty_as_none,
 };
 use crate::Rejection;
 
@@ -63,12 +63,13 @@ pub enum Dns {
 
 /// Why a DNS check did not confirm that a domain leads to its app.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredDnsMismatch", into = "StoredDnsMismatch")]
+#[serde(rename_all = "snake_case")]
 pub enum DnsMismatch {
-    /// What the query for the domain returned: other records, none, or an error.
-    Answer(String),
     /// A name in `points_to` does not resolve, which is the operator's fault. Holds the error.
     UnresolvedTarget(String),
+    /// What the query for the domain returned: other records, none, or an error.
+    #[serde(untagged)]
+    Answer(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,12 +14,14 @@ use crate::{Change, Command, Rejection, Reply};
 
 mod form;
 mod issuer_note;
+mod marks;
 mod origins;
 mod replay;
 mod sync_label;
 pub(crate) mod wire;
 
 use form::Form;
+use marks::{Convert as _, To};
 pub use origins::describe_new_key;
 pub(super) use replay::Rule;
 pub(super) use sync_label::LABEL as SYNC_STATE_LABEL;
@@ -94,6 +96,11 @@ impl fmt::Display for MemberVersions<'_> {
     }
 }
 
+/// Returns a change of the log in today's form. One in the old form may follow [`Change::Finalize`].
+pub(super) fn read_change(change: &Change) -> Cow<'_, Change> {
+    change.convert(To::Fields).map_or(Cow::Borrowed(change), Cow::Owned)
+}
+
 impl Fleet {
     /// Whether the cluster is at the newest format level, so that it cannot return to the previous release.
     pub fn is_finalized(&self) -> bool {
@@ -126,7 +133,8 @@ impl Fleet {
             Form::Finalize => self.check_may_finalize().map(|()| Admission::Propose),
             Form::New(what) => self.check_finalized(what).map(|()| Admission::Propose),
             Form::Old => {
-                let old = issuer_note::write_change(&command.change);
+                let old =
+                    issuer_note::write_change(&command.change).or_else(|| command.change.convert(To::Marks));
                 Ok(old.map(Box::new).map_or(Admission::Propose, Admission::ProposeAs))
             }
         }

@@ -62,6 +62,7 @@ impl Journal {
             }
         }
         (fleet.certificates, fleet.domains) = (records.certificates, records.domains);
+        fleet.read_marks();
     }
 
     /// Moves the records out of `fleet` and syncs them. `unused_id` names a new file, if one is needed.
@@ -70,6 +71,7 @@ impl Journal {
             self.written = None;
             return Ok(None);
         }
+        fleet.write_marks();
         let records = Records {
             certificates: std::mem::take(&mut fleet.certificates),
             domains: std::mem::take(&mut fleet.domains),

@@ -107,6 +107,7 @@ fn of_trust(change: &TrustChange) -> Form {
     }
 }
 
+/// `marks` translates the new fields of certificates, orders and domains.
 fn of_certificate(change: &CertificateChange) -> Form {
     match change {
         CertificateChange::ReplaceRoot(_) => RESTORE,

@@ -257,6 +257,41 @@ fn the_expiry_and_the_pin_of_an_invitation_are_stored_in_the_form_of_0_5_until_t
 }
 
 #[test]
+fn the_ca_of_a_certificate_and_of_an_order_is_a_mark_only_until_the_cluster_is_finalized() {
+    use crate::{Authority, Blob, Certificate, CertificateChange, OpenOrder, OrderChange, Origin};
+
+    let (key, directory) = (Blob::default(), Some("https://two.test/".to_owned()));
+    let (chain, origin) = ("PEM\n".to_owned(), Origin::Ordered);
+    let certificate = Certificate { chain, key: key.clone(), origin, directory, since: Timestamp(0) };
+    let order = OpenOrder { authority: Authority::Fallback, url: "u".to_owned(), key, proof: None };
+    let issuer = OrderChange::Issuer { settings: flotilla_spec::Acme::default() };
+    for (change, mark) in [
+        (CertificateChange::put("a.test".to_owned(), certificate), "# ACME directory: https://two.test/"),
+        (CertificateChange::Order(OrderChange::Begin { host: "a.test".to_owned(), order }), "u#fallback"),
+    ] {
+        let change = Change::By { who: "ann".to_owned(), change: Box::new(Change::Certificate(change)) };
+        let is_marked = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(mark);
+        let entry = |change: &Change| codec::encode_batch(&crate::Batch(vec![command(change.clone())]));
+        let mut log = Log::new(&[OLD]);
+        log.upgrade(1);
+        log.replay(Change::Trust(TrustChange::Secure { trust: Box::new(Trust::default()) }));
+        log.replay(Change::Certificate(CertificateChange::Order(issuer.clone())));
+        let mut direct = Log(log.0.clone());
+        direct.replay(change.clone());
+
+        let Ok(Admission::ProposeAs(old)) = log.0.admit(&command(change.clone())) else { panic!() };
+        assert!(is_marked(entry(&old)) && !is_marked(entry(&change)));
+        log.replay(*old);
+        assert_eq!(log.0, direct.0);
+        assert!(is_marked(codec::encode_fleet(&log.0)));
+
+        log.replay(Change::Finalize);
+        assert_eq!(log.0.admit(&command(change)), Ok(Admission::Propose));
+        assert!(!is_marked(codec::encode_fleet(&log.0)));
+    }
+}
+
+#[test]
 fn only_a_rollout_of_0_5_takes_the_kind_of_its_reason_from_its_text() {
     let failure = |text: &str| Some(StopReason::Failure(text.to_owned()));
     for (reason, from_text) in [

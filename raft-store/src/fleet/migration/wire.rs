@@ -7,7 +7,6 @@ use crate::{
         DecodeError,
         fleet::wire,
         restore::wire::{DeferredBalancer, NodePorts, Reservation},
-        write_json,
     },
 };
 
@@ -16,12 +15,15 @@ pub(crate) mod certificates;
 /// Up to level 4, an inactive balancer waits for a node with this prefix, which no node has.
 const INACTIVE: &str = "inactive:";
 
-/// Rewrites the snapshot of a cluster that is not finalized for the previous release.
-pub(crate) fn write_snapshot(fleet: &Fleet, snapshot: &mut wire::Fleet) {
+/// Returns the snapshot of a cluster. Until that is finalized, the previous release can read it.
+pub(crate) fn write_snapshot(fleet: &Fleet) -> wire::Fleet {
     if fleet.is_finalized() {
-        return;
+        return fleet.into();
     }
-    snapshot.trust = fleet.trust.as_deref().map(|trust| write_json(&issuer_note::write_trust(trust)));
+    let mut old = fleet.clone();
+    old.write_marks();
+    old.trust = fleet.trust.as_deref().map(|trust| issuer_note::write_trust(trust).into());
+    let mut snapshot = wire::Fleet::from(&old);
     for Reservation { nodes, hosts, .. } in &mut snapshot.port_reservations {
         let as_node = |json: Vec<u8>| NodePorts {
             node: String::from_utf8_lossy(&json).into_owned(),
@@ -34,6 +36,7 @@ pub(crate) fn write_snapshot(fleet: &Fleet, snapshot: &mut wire::Fleet) {
             deferred.node.insert_str(0, INACTIVE);
         }
     }
+    snapshot
 }
 
 /// Up to level 4, a reserved host is a node without ports, whose name is the JSON.
@@ -77,6 +80,7 @@ pub(crate) fn check_level(level: u32) -> Result<(), DecodeError> {
 
 pub(crate) fn complete_snapshot(fleet: &mut Fleet) {
     fleet.read_issuer_notes();
+    fleet.read_marks();
     // A snapshot of 0.1 has no clock, but its events are dated by the same one.
     if fleet.time == Timestamp(0) {
         let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();

@@ -1,16 +1,8 @@
-//! The JSON of certificates, orders and domains, which is still that of 0.5. That release rejects unknown fields, so it
-//! kept some values inside other strings.
+//! What the JSON of certificates, orders and domains keeps from version 0.5.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Authority, Blob, Certificate, Challenge, DnsMismatch, OpenOrder, Origin, Timestamp};
-
-/// Begins the last line of a chain, which names its CA.
-const DIRECTORY_LINE: &str = "# ACME directory: ";
-/// Ends the URL of an order at the fallback CA.
-const FALLBACK_MARK: &str = "#fallback";
-/// Begins the text of [`DnsMismatch::UnresolvedTarget`].
-const UNRESOLVED_MARK: &str = "unknown: ";
+use crate::Certificate;
 
 /// The command with which releases up to 0.5 stored one certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,88 +15,6 @@ pub struct LegacyPut {
 impl LegacyPut {
     /// It was rejected beyond this number, and must be again when it is replayed.
     pub(crate) const CERTIFICATES_MAX: usize = 10_000;
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct StoredCertificate {
-    chain: String,
-    key: Blob,
-    origin: Origin,
-    #[serde(default)]
-    since: Timestamp,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct StoredOpenOrder {
-    url: String,
-    key: Blob,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    proof: Option<Challenge>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct StoredDnsMismatch(String);
-
-impl From<StoredCertificate> for Certificate {
-    fn from(StoredCertificate { chain, key, origin, since }: StoredCertificate) -> Self {
-        // The chain of an import may have any text.
-        let named = chain.rsplit_once(DIRECTORY_LINE).filter(|_| origin == Origin::Ordered);
-        let (chain, directory) = match named {
-            Some((pem, directory)) => (pem.to_owned(), Some(directory.trim_end().to_owned())),
-            None => (chain, None),
-        };
-        Self { chain, key, origin, directory, since }
-    }
-}
-
-impl From<Certificate> for StoredCertificate {
-    fn from(Certificate { chain, key, origin, directory, since }: Certificate) -> Self {
-        let chain = match directory {
-            Some(directory) => format!("{}\n{DIRECTORY_LINE}{directory}\n", chain.trim_end()),
-            None => chain,
-        };
-        Self { chain, key, origin, since }
-    }
-}
-
-impl From<StoredOpenOrder> for OpenOrder {
-    fn from(StoredOpenOrder { url, key, proof }: StoredOpenOrder) -> Self {
-        match url.strip_suffix(FALLBACK_MARK) {
-            Some(url) => Self { authority: Authority::Fallback, url: url.to_owned(), key, proof },
-            None => Self { authority: Authority::First, url, key, proof },
-        }
-    }
-}
-
-impl From<OpenOrder> for StoredOpenOrder {
-    fn from(OpenOrder { authority, url, key, proof }: OpenOrder) -> Self {
-        let url = match authority {
-            Authority::First => url,
-            Authority::Fallback => url + FALLBACK_MARK,
-        };
-        Self { url, key, proof }
-    }
-}
-
-impl From<StoredDnsMismatch> for DnsMismatch {
-    fn from(StoredDnsMismatch(text): StoredDnsMismatch) -> Self {
-        match text.strip_prefix(UNRESOLVED_MARK) {
-            Some(error) => Self::UnresolvedTarget(error.to_owned()),
-            None => Self::Answer(text),
-        }
-    }
-}
-
-impl From<DnsMismatch> for StoredDnsMismatch {
-    fn from(mismatch: DnsMismatch) -> Self {
-        Self(match mismatch {
-            DnsMismatch::Answer(answer) => answer,
-            DnsMismatch::UnresolvedTarget(error) => format!("{UNRESOLVED_MARK}{error}"),
-        })
-    }
 }
 
 /// Stores `None` as the empty string.
@@ -129,14 +39,22 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::{CertificateChange, Change, ClusterId, Command, Dns, Fleet, IssuerChain, Order, Trust};
+    use crate::{
+        Authority, Blob, CertificateChange, Change, ClusterId, Command, Dns, DnsMismatch, Fleet, IssuerChain,
+        OpenOrder, Order, Origin, Timestamp, Trust,
+        fleet::migration::marks::{Convert, To},
+    };
 
     /// `stored` is what 0.5 writes for `value`, with `KEY` for an empty key.
     #[track_caller]
-    fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, stored: &str) {
+    fn check<T: Convert + Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, stored: &str) {
         let stored = stored.replace("KEY", &serde_json::to_string(&Blob::default()).unwrap());
-        assert_eq!(serde_json::to_string(value).unwrap(), stored);
-        assert_eq!(&serde_json::from_str::<T>(&stored).unwrap(), value);
+        let marked = value.convert(To::Marks).unwrap_or_else(|| value.clone());
+        assert_eq!(serde_json::to_string(&marked).unwrap(), stored);
+        for json in [stored, serde_json::to_string(value).unwrap()] {
+            let read = serde_json::from_str::<T>(&json).unwrap();
+            assert_eq!(&read.convert(To::Fields).unwrap_or(read), value);
+        }
     }
 
     #[test]
@@ -216,6 +134,9 @@ mod tests {
             &differs(DnsMismatch::UnresolvedTarget("timed out".to_owned())),
             r#"{"differs":{"found":"unknown: timed out","since":1}}"#,
         );
-        check(&IssuerChain { directory: None, pem: "PEM".to_owned() }, r#"{"directory":"","pem":"PEM"}"#);
+        let (chain, stored) =
+            (IssuerChain { directory: None, pem: "P".to_owned() }, r#"{"directory":"","pem":"P"}"#);
+        assert_eq!(serde_json::to_string(&chain).unwrap(), stored);
+        assert_eq!(serde_json::from_str::<IssuerChain>(stored).unwrap(), chain);
     }
 }
