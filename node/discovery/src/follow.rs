@@ -126,32 +126,21 @@ async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoint
         let is_current = delay.is_some() || watcher.stale_reason().is_none();
         shared.set(snapshot.clone().filter(|_| is_current).map(Result::unwrap_or_default));
         let of_peer = if is_stored { shared.fetch().await } else { None };
-        let describe =
-            |reason: String| if endpoints.has_last_known() { with_last_known(&reason) } else { reason };
         match (snapshot, problem, of_peer) {
-            (Some(Ok(found)), Some(reason), _) if !is_current => {
-                endpoints.set_stale(found, with_last_known(&reason))
-            }
+            (Some(Ok(found)), Some(reason), _) if !is_current => endpoints.set_stale(found, reason),
             (Some(snapshot), warning, _) => {
                 publish(snapshot);
                 if let Some(warning) = warning {
-                    endpoints.set_warning(describe(warning));
+                    endpoints.set_warning(warning);
                 }
             }
-            (None, reason, Some(found)) => {
-                let reason = reason.unwrap_or_default();
-                endpoints.set_stale(found, format!("{reason} (using the endpoints of another node)"));
-            }
-            (None, reason, None) => endpoints.set_error(describe(reason.unwrap_or_default())),
+            (None, reason, Some(found)) => endpoints.set_stale(found, reason.unwrap_or_default()),
+            (None, reason, None) => endpoints.set_error(reason.unwrap_or_default()),
         }
         if let Some(delay) = delay {
             sleep(delay).await;
         }
     }
-}
-
-fn with_last_known(error: &str) -> String {
-    format!("{error} (using the last known endpoints)")
 }
 
 /// Tracks whether the discovery source of one target is unavailable, for logs and metrics.

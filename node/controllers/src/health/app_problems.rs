@@ -117,10 +117,7 @@ fn of_rollout<'a>(
     app: &AppAssessment<'_>,
     rollout: &Rollout,
 ) -> Option<Occurrence<'a>> {
-    let reasons = rollout.reason_text();
-    // If nodes failed for different reasons, the first one stands for the others.
-    let reason = reasons.split("; node").next().unwrap_or_default();
-
+    let reason = rollout.reason_text();
     let start = input.waiting.partition_point(|waiting| waiting.app().as_str() < app.name);
     let mut waiting = input.waiting[start..].iter().take_while(|waiting| waiting.app().as_str() == app.name);
     let failed = |severity, outcome: &str| {

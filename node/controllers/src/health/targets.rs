@@ -88,10 +88,8 @@ fn discovery_problems<'a>(
     stale: BTreeMap<&'a str, Impact<'a>>,
     apps: &[AppAssessment<'a>],
 ) -> Vec<HealthProblem> {
-    let by_error = |(source, impact): (&'a str, Impact<'a>)| {
-        ((source, impact.detail.trim_end_matches(" (using the last known endpoints)")), impact)
-    };
-    let mut lookups: BTreeMap<_, _> = stale.into_iter().map(by_error).collect();
+    let mut lookups =
+        BTreeMap::from_iter(stale.into_iter().map(|(source, impact)| ((source, impact.detail), impact)));
     for app in apps.iter().filter(|app| !app.app.deleted) {
         for &(node, report) in &app.unresolved {
             let impact = lookups.entry((source_of(&report.target), report.detail())).or_default();

@@ -219,7 +219,10 @@ pub(super) fn node_generation_to_pb(
         available: target.available,
         failing: target.failing,
         ejected: target.ejected,
-        detail: target.detail().to_owned(),
+        detail: match target.resolution == Resolution::Failed && target.endpoints > 0 {
+            true => format!("{} (using the last known endpoints)", target.detail()),
+            false => target.detail().to_owned(),
+        },
     });
     v1::NodeGeneration {
         node: fleet.node_name(node),
