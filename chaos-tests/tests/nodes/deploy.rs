@@ -28,8 +28,10 @@ pub(crate) fn node_configs() -> Vec<Config> {
 
 fn assert_succeeds(command: &mut Command) {
     let output = command.output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&text));
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    // A summary of failures has only the first lines.
+    let last = Vec::from_iter(stderr.lines().rev().take(3)).join(" < ");
+    assert!(output.status.success(), "{last}\n{command:?}: {stdout}{stderr}");
 }
 
 #[test]
