@@ -142,7 +142,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "an upgrade is not complete",
         "While the nodes run two versions, applies are refused. The message lists the nodes to upgrade; remove one \
          that is permanently down with `flotilla node remove NODE --force`. Afterwards, a few changes wait for \
-         `flotilla cluster finalize`, because the previous release could not read them.",
+         `flotilla cluster finalize`, because the previous release could not read them. The CLI of 0.5 cannot send a spec whose \
+         tables inherit fields.",
     ),
     explanation(
         "E0311",

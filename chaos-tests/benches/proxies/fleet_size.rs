@@ -88,7 +88,11 @@ pub(crate) async fn soak(program: &str) -> ExitCode {
     for round in 0..SOAK_ROUNDS {
         let specs = || (0..APPS).map(|app| spec(app, round, origin.address()));
         let send = async |spec: Value| {
-            let apps = vec![AppChange { spec: spec.to_string().into_bytes(), if_version: None }];
+            let apps = vec![AppChange {
+                spec: spec.to_string().into_bytes(),
+                if_version: None,
+                merges_tables: true,
+            }];
             client.clone().apply_apps(ApplyAppsRequest { apps, ..Default::default() }).await.unwrap();
         };
         stream::iter(specs()).for_each_concurrent(SOAK_CLIENTS, &send).await;

@@ -52,7 +52,9 @@ async fn wait_until_served(address: SocketAddr, name: String) -> Instant {
 }
 
 async fn apply(fleet: &TestFleet, node: usize, specs: impl Iterator<Item = String>) -> Instant {
-    let apps = specs.map(|spec| AppChange { spec: spec.into_bytes(), if_version: None }).collect();
+    let apps = specs
+        .map(|spec| AppChange { spec: spec.into_bytes(), if_version: None, merges_tables: true })
+        .collect();
     let mut client = fleet.node(node).client().await.unwrap();
     client.apply_apps(ApplyAppsRequest { apps, ..Default::default() }).await.unwrap();
     Instant::now()

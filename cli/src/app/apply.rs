@@ -281,7 +281,7 @@ pub(crate) fn app_changes(specs: &[AppSpec], if_version: Option<u64>) -> Result<
     if specs.is_empty() {
         return Err(Failure::usage("no apps found in the input").help("an app begins with `[[app]]`"));
     }
-    Ok(specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version }).collect())
+    Ok(specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version, merges_tables: true }).collect())
 }
 
 fn report_accepted(globals: &GlobalArgs, apps: &[AppChanged]) -> Result<Exit, Failure> {

@@ -9,7 +9,7 @@ use std::{
 
 use flotilla_api::{
     state::{Desired, RolloutState},
-    v1::{AppChange, ApplyAppsRequest, ListPortsRequest},
+    v1::{ApplyAppsRequest, ListPortsRequest},
 };
 use flotilla_node::proxy::upstream::one_shot;
 use flotilla_spec::Format;
@@ -71,7 +71,7 @@ pub(super) async fn start(
 async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
     let specs = flotilla_spec::parse(toml, Format::Toml)
         .map_err(|_| Failure::new(Exit::Failed, "the demo app is not a valid spec"))?;
-    let apps = specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version: None }).collect();
+    let apps = crate::app::apply::app_changes(&specs, None)?;
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps, ..Default::default() };
     let reply =
         client.write(START_TIMEOUT, async |channel| fleet(channel).apply_apps(request.clone()).await).await?;

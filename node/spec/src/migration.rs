@@ -44,6 +44,15 @@ pub(crate) fn stored_keys(app: &Node) -> impl Iterator<Item = Finding> {
     })
 }
 
+/// Whether `json`, which means `spec`, meant something else to version 0.5, whose tables inherit nothing. Its CLI leaves
+/// out every default, also one that keeps a table from inheriting.
+pub fn had_another_meaning(json: &[u8], spec: &AppSpec) -> bool {
+    AppSpec::from_stored(json).is_ok_and(|mut old| {
+        crate::normalize::normalize_spec(&mut old);
+        old != *spec
+    })
+}
+
 /// Whether version 0.5 enters format level 4 when it stores this spec.
 pub fn needs_level_4(spec: &AppSpec) -> bool {
     let mut balances = spec.pool.values().flat_map(|pool| &pool.balance).chain([&spec.balance]);
@@ -109,6 +118,21 @@ mod tests {
     fn needs(fields: &str) -> bool {
         let text = format!("[[app]]\nname = 'new'\ntargets = ['a:80']\n{fields}");
         needs_level_4(&parse(&text, Format::Toml).unwrap()[0])
+    }
+
+    #[test]
+    fn what_the_cli_of_0_5_sends_has_another_meaning_only_if_a_table_would_inherit() {
+        let app = "[[app]]\nname = 'web'\nlisten = ['https:443']\nhosts = ['a.test']\ntargets = ['a:80']\ncheck = '/up'\n\
+                   tls.internal = true\ncors = { origins = ['https://a.test'], credentials = true }\n";
+        for (more, expected) in [
+            ("", false),
+            ("route = [{ match.path_prefix = '/a', cors.origins = ['https://b.test'] }]", false),
+            ("route = [{ match.path_prefix = '/a', cors.credentials = false }]", true),
+            ("pool.b = { targets = ['b:1'], check.interval = '9s' }", false),
+        ] {
+            let sent = parse(&format!("{app}{more}"), Format::Toml).unwrap()[0].to_stored();
+            assert_eq!(had_another_meaning(&sent, &AppSpec::from_json(&sent).unwrap()), expected, "{more}");
+        }
     }
 
     #[test]

@@ -1,7 +1,28 @@
-//! Translates what earlier releases have stored.
+//! Translates what earlier releases have stored, and refuses what their nodes or clients would misread.
 
+use flotilla_api::v1::AppChange;
 use flotilla_raft_store::Fleet;
-use flotilla_spec::AppName;
+use flotilla_spec::{AppName, AppSpec, migration::had_another_meaning};
+use tonic::{Code, Status};
+
+use super::context::NodeContext;
+use crate::error::{ApiError, status};
+
+/// Refuses an apply while versions are mixed, before a leader of 0.5 could read its specs by its own rules.
+pub(super) fn check_may_apply(shared: &NodeContext) -> Result<(), Status> {
+    Ok(shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?)
+}
+
+/// Refuses `spec` if the client that has sent it as `change` may have meant another one.
+pub(super) fn check_meaning(change: &AppChange, spec: &AppSpec) -> Result<(), Status> {
+    if change.merges_tables || !had_another_meaning(&change.spec, spec) {
+        return Ok(());
+    }
+    let message =
+        format!("app `{}` has a table that inherits fields, which a client of 0.5 cannot decline", spec.name);
+    let help = "upgrade the CLI, and look at `flotilla app plan`; another gRPC client sets `merges_tables`";
+    Err(status(Code::FailedPrecondition, &message, "E0310", help))
+}
 
 /// Up to 0.5, events and the reasons of rollouts named generations. Replaces each with its version, if the app's history
 /// still has it.

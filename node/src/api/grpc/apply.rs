@@ -1,7 +1,7 @@
 //! Builds the Raft command for an `app apply` request: parses and validates the app specs, and chooses the nodes that
 //! run each app.
 
-use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1::{self, Sender};
 use flotilla_raft_store::{
@@ -18,7 +18,7 @@ use crate::{
     agent::extensions,
     api::{
         context::{ControlPlane, NodeContext},
-        convert, secrets,
+        convert, migration, secrets,
     },
     balancer::{export::export_warnings, hosts},
     certificates,
@@ -134,14 +134,13 @@ pub(super) fn plan(
     }
     let command = Command { request: None, time: caller.now(), change };
     let finalizes = matches!(after.admit(&command).map_err(ApiError::from)?, Admission::ProposeAfter(_));
-    let before = if finalizes { Cow::Borrowed(&*fleet) } else { fleet.finalized() };
     let mut after = after.finalized().into_owned();
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => {
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
-            let warnings = change_warnings(&caller.control, &before, &after, &names);
+            let warnings = change_warnings(&caller.control, (&fleet, &after), &names, finalizes);
             let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);
-            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), ..plan })
+            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), finalizes, ..plan })
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))
@@ -163,7 +162,7 @@ pub(super) fn reply(
             .into_iter()
             .map(|warning| format!("app {}: {warning}", app.spec.name))
     });
-    let of_change = change_warnings(&caller.control, before, &fleet, &names);
+    let of_change = committed_warnings(caller, before, &names);
     let warnings = advice.take(ADVICE_MAX).chain(of_change.iter().cloned()).collect();
     Ok(tonic::Response::new(v1::ApplyAppsReply { apps, warnings, change_warnings: of_change }))
 }
@@ -175,19 +174,29 @@ pub(super) fn with_warnings(
     app: &AppName,
     reply: v1::AppChanged,
 ) -> tonic::Response<v1::AppChanged> {
-    let warnings = change_warnings(&caller.control, before, &caller.fleet(), &[app]);
+    let warnings = committed_warnings(caller, before, &[app]);
     tonic::Response::new(v1::AppChanged { warnings, ..reply })
 }
 
+fn committed_warnings(caller: &CallerContext, before: &Fleet, apps: &[&AppName]) -> Vec<String> {
+    let after = caller.fleet();
+    change_warnings(&caller.control, (before, &after), apps, after.is_finalized() && !before.is_finalized())
+}
+
 /// Says what a change of `apps` takes from other apps, and requires of the external load balancers.
-fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: &[&AppName]) -> Vec<String> {
+fn change_warnings(
+    control: &ControlPlane,
+    (before, after): (&Fleet, &Fleet),
+    apps: &[&AppName],
+    finalizes: bool,
+) -> Vec<String> {
     let has_balancer = !before.balancers.is_empty() || !balanced_nodes(control).checked.is_empty();
     let mut warnings = lost_traffic(before, after);
     if let Some(more @ 1..) = warnings.len().checked_sub(TRAFFIC_WARNINGS_MAX) {
         warnings.truncate(TRAFFIC_WARNINGS_MAX);
         warnings.push(format!("apps of teams lose {more} more hosts in this way"));
     }
-    if after.is_finalized() && !before.is_finalized() {
+    if finalizes {
         warnings.push(format!("this apply finalizes the upgrade: no node can return to {PREVIOUS_RELEASE}"));
     }
     warnings
@@ -227,6 +236,7 @@ fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
 fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<SpecChange>, Status> {
     let parse = |change: v1::AppChange| {
         let spec = AppSpec::from_json(&change.spec).map_err(|err| ApiError::InvalidSpec(err.to_string()))?;
+        migration::check_meaning(&change, &spec)?;
         Ok((check(spec, &[])?, change.if_version))
     };
     apps.into_iter().map(parse).collect()

@@ -26,6 +26,7 @@ use crate::{
         context::NodeContext,
         convert,
         fleet_health::{current_reports, current_waits},
+        migration,
     },
     balancer::{self, validate},
     cluster::admission,
@@ -89,7 +90,7 @@ pub(super) fn is_unreachable(status: &Status) -> bool {
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
-        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
+        migration::check_may_apply(&self.shared)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request).await?;
@@ -97,7 +98,7 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
-        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
+        migration::check_may_apply(&self.shared)?;
         let (caller, request) = on_leader!(self, request, client, plan_apps);
         spawn_blocking(move || apply::plan(&caller, request)).await.map(Response::new)
     }

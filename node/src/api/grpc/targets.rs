@@ -18,8 +18,11 @@ use super::{
     forward::on_leader,
 };
 use crate::{
-    api::context::{ControlPlane, NodeContext},
-    error::{ApiError, rejected, status},
+    api::{
+        context::{ControlPlane, NodeContext},
+        migration,
+    },
+    error::{rejected, status},
 };
 
 mod activity;
@@ -42,7 +45,7 @@ impl Targets for Service {
         &self,
         request: Request<v1::AddTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
-        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
+        migration::check_may_apply(&self.shared)?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
@@ -67,7 +70,7 @@ impl Targets for Service {
         &self,
         request: Request<v1::RemoveTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
-        self.shared.replica()?.fleet().check_may_apply().map_err(ApiError::from)?;
+        migration::check_may_apply(&self.shared)?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, remove_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;

@@ -143,6 +143,10 @@ fn read_message(
         return Err(DecodeError(format!("{location} is nested too deeply")));
     }
     let mut message = DynamicMessage::new(descriptor.clone());
+    if descriptor.full_name() == "flotilla.v1.AppChange" {
+        // Its spec is read as a file is.
+        message.set_field_by_name("merges_tables", Field::Bool(true));
+    }
     for (name, value) in object {
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
         let field = find_field(descriptor, name).ok_or_else(|| unknown_field(descriptor, &path))?;
@@ -315,6 +319,7 @@ mod tests {
         let decoded = flotilla_api::v1::ApplyAppsRequest::decode(&*message.encode_to_vec()).unwrap();
         let spec = flotilla_spec::AppSpec::from_json(&decoded.apps[0].spec).unwrap();
         assert_eq!((spec.name.as_str(), decoded.apps[0].if_version), ("web", Some(3)));
+        assert!(decoded.apps[0].merges_tables);
     }
 
     #[test]
