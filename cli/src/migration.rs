@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, Error};
 use flotilla_api::{
     state::NodeRole,
-    v1::{Format, GetFormatRequest, ListNodesRequest, Node, PlanAppsReply, upgrades_client::UpgradesClient},
+    v1::{Format, GetFormatRequest, ListNodesRequest, Node, upgrades_client::UpgradesClient},
 };
 use flotilla_spec::{AppSpec, MalformedSpec};
 
@@ -57,18 +57,6 @@ pub(crate) async fn fetch_format(client: &Client) -> Result<Format, Failure> {
 /// while versions are mixed.
 pub(crate) async fn check_may_send_specs(client: &Client) -> Result<(), Failure> {
     fetch_format(client).await.map(drop)
-}
-
-/// Fails if `plan` would finalize an upgrade. A sync that restarts must not do that by itself.
-pub(crate) fn check_keeps_way_back(plan: &PlanAppsReply) -> Result<(), Failure> {
-    if !plan.finalizes {
-        return Ok(());
-    }
-    let message = "the directory differs from the cluster, and applying it would finalize the upgrade: \
-                   waiting for a change of a file, or for `flotilla cluster finalize`";
-    Err(Failure::new(Exit::InProgress, message)
-        .code("E0310")
-        .help("`flotilla sync DIR --dry-run` shows the difference"))
 }
 
 pub(crate) type SpecParser = fn(&[u8]) -> Result<AppSpec, MalformedSpec>;

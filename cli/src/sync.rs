@@ -26,7 +26,6 @@ use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
     humanize::plural,
-    migration,
     spec_file::SpecFiles,
 };
 
@@ -88,7 +87,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let syncer = Syncer { args, globals };
     if syncer.args.once || syncer.args.dry_run {
         let snapshot = scan::take_snapshot(&syncer.args.folders);
-        return syncer.sync_once(&mut globals.client(), &snapshot, Trigger::User).await;
+        return syncer.sync_once(&mut globals.client(), &snapshot).await;
     }
     // A running sync would only report this and retry.
     if syncer.args.prune {
@@ -103,15 +102,6 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
 }
 
-/// Why the directories are applied.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Trigger {
-    /// Somebody has run the command, or changed a file.
-    User,
-    /// The service has started, which needs nobody.
-    Start,
-}
-
 struct Syncer<'a> {
     args: Args,
     globals: &'a GlobalArgs,
@@ -124,14 +114,12 @@ impl Syncer<'_> {
         let watch = DirWatcher::new(folders);
         let mut client = self.globals.client();
         client.discover_nodes().await;
-        let (mut last_error, mut at_start) = (String::new(), None);
+        let mut last_error = String::new();
         loop {
             let snapshot = scan::wait_until_stable(folders).await;
-            let is_unchanged = *at_start.get_or_insert_with(|| snapshot.clone()) == snapshot;
-            let trigger = if is_unchanged { Trigger::Start } else { Trigger::User };
             // Cancel the sync if the directories change again, because its specs are then outdated.
             let result = tokio::select! {
-                result = self.sync_once(&mut client, &snapshot, trigger) => result,
+                result = self.sync_once(&mut client, &snapshot) => result,
                 () = watch.wait_for_change(&snapshot) => continue,
             };
             let retry_delay = match result {
@@ -175,12 +163,7 @@ impl Syncer<'_> {
 
     /// Applies the app specs in the synced directories to the cluster once. `snapshot` records the files as they were
     /// before reading. If the files have changed since, this run deletes no apps whose specs are missing.
-    async fn sync_once(
-        &self,
-        client: &mut Client,
-        snapshot: &Snapshot,
-        trigger: Trigger,
-    ) -> Result<Exit, Failure> {
+    async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
         if *prune {
@@ -211,10 +194,6 @@ impl Syncer<'_> {
                 plan.print(self.globals)?;
             }
             return Ok(Exit::Done);
-        }
-        if trigger == Trigger::Start && !changes.is_empty() {
-            let plan = plan::fetch(client, changes.clone(), &files, Sender::Sync).await?;
-            migration::check_keeps_way_back(&plan.reply)?;
         }
         let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
         let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));

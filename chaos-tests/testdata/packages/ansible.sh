@@ -37,6 +37,7 @@ play() {
 }
 
 each() { for n in 1 2 3; do "$1" $n; done; }
+has_status() { on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status "$1"; }
 has_three_voters() { on 3 flotilla --addr 10.0.0.13 cluster status -o json | jq --exit-status '.votersLive == 3'; }
 
 echo "== The first run forms the cluster."
@@ -84,7 +85,8 @@ on 2 sed -i 's/^zone *= .*/zone = "other"/' /etc/flotilla/node.toml
 await has_unapplied_setting
 play 1 --limit n2 -e flotilla_zone=other
 grep -A1 'Write node.toml' "$dir/play.log" | grep '^ok:'
-on 2 flotilla --addr 10.0.0.12 node list | grep other
+has_zone() { on 2 flotilla --addr 10.0.0.12 node list | grep other; }
+await has_zone
 
 stop_clients
 [ "$(each main_pid)" = "$mains" ]
@@ -97,7 +99,7 @@ exec /usr/bin/systemctl "$@"
 END
 refute play 1 --limit n2 -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
 on 2 rm /usr/sbin/systemctl
-on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status 'all(.nodes[]; .health.state | startswith("drain") | not)'
+await has_status 'all(.nodes[]; .health.state == "healthy")'
 
 echo "== A setting that needs a restart gets one, also together with a new package."
 before=$(main_pid 2)
@@ -105,7 +107,7 @@ on 2 flotilla --addr 10.0.0.12 node cordon n2
 play 2 --limit n2 --verbose -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
 [ "$(main_pid 2)" != "$before" ]
 grep --quiet 'node drain --deadline' "$dir/play.log"
-on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status 'any(.nodes[]; .health.state == "cordoned")'
+await has_status 'any(.nodes[]; .health.state == "cordoned")'
 on 2 sh -c 'cat /proc/[0-9]*/task/*/comm 2>/dev/null || true' | grep -x proxy-2
 
 echo "== No node is touched while another is down."

@@ -244,7 +244,6 @@ mod tests {
     fn a_plan_names_fields_nodes_and_warnings() {
         let reply = PlanAppsReply {
             changes_acme: false,
-            finalizes: false,
             apps: vec![AppPlan {
                 app: "web".to_owned(),
                 outcome: Outcome::Changed.into(),
@@ -299,7 +298,6 @@ mod tests {
             index: 7,
             cluster: "dev".to_owned(),
             changes_acme: false,
-            finalizes: false,
         };
         assert_eq!(
             render(&reply, Style::PLAIN),

@@ -32,7 +32,7 @@ pub(crate) fn plan_to_pb(
         apps_unchanged: (before.apps.len() - changed.min(before.apps.len())) as u64,
         index: before.index,
         cluster: before.cluster.name.clone(),
-        ..Default::default()
+        changes_acme: false,
     }
 }
 
