@@ -465,3 +465,27 @@ async fn a_custom_binary_adds_extensions_and_apps_that_need_them_are_rejected_if
         .assert_contains("E0206");
     fleet.cli(["app", "list"]).await.assert_exit(0).assert_contains("web");
 }
+
+#[tokio::test]
+async fn a_table_inherits_only_for_a_client_that_knows_it_does() {
+    use flotilla_api::v1::{AppChange, ApplyAppsRequest};
+    use flotilla_spec::{AppSpec, Format};
+
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let client = fleet.node(0).client().await.unwrap();
+    for (credentials, merges_tables, is_accepted) in
+        [(false, false, false), (true, false, true), (false, true, true)]
+    {
+        let file = format!(
+            "name = 'web'\nlisten = ['http:9012']\ntargets = ['127.0.0.1:1']\n\
+             cors = {{ origins = ['https://a.test'], credentials = true }}\n\
+             route = [{{ match.path_prefix = '/a', cors.credentials = {credentials} }}]"
+        );
+        // What the CLI of 0.5 sends.
+        let spec = AppSpec::from_text(&file, Format::Toml).unwrap().to_stored();
+        let apps = vec![AppChange { spec, if_version: None, merges_tables }];
+        let reply = client.clone().apply_apps(ApplyAppsRequest { apps, ..Default::default() }).await;
+        assert_eq!(reply.is_ok(), is_accepted, "{reply:?}");
+        assert!(reply.err().is_none_or(|refusal| refusal.message().contains("has a table that inherits")));
+    }
+}

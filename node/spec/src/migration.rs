@@ -53,6 +53,13 @@ pub fn had_another_meaning(json: &[u8], spec: &AppSpec) -> bool {
     })
 }
 
+/// Returns what the file means today that version 0.5 has stored as `spec`, unless that file wrote out defaults.
+pub fn reread(spec: &AppSpec) -> Option<AppSpec> {
+    let mut document = Node::from_json(&spec.to_stored());
+    rename_stored_keys(&mut document);
+    AppSpec::from_json(&serde_json::to_vec(&document).ok()?).ok()
+}
+
 /// Whether version 0.5 enters format level 4 when it stores this spec.
 pub fn needs_level_4(spec: &AppSpec) -> bool {
     let mut balances = spec.pool.values().flat_map(|pool| &pool.balance).chain([&spec.balance]);

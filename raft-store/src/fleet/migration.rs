@@ -148,6 +148,10 @@ impl Fleet {
         if after.apps == before.apps {
             return Ok(Admission::Reply(result));
         }
+        // Nobody has changed a file, and sync may only have restarted.
+        if before.is_repeated_sync(&command.change) {
+            return Err(TooNew::NotFinalized { what: "a sync that only reverts edits" });
+        }
         let finalize = Box::new(Change::Finalize);
         let Change::By { who, .. } = &command.change else { return Ok(Admission::ProposeAfter(finalize)) };
         Ok(Admission::ProposeAfter(Box::new(Change::By { who: who.clone(), change: finalize })))

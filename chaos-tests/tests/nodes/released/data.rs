@@ -3,9 +3,8 @@
 //!
 //! The data contains fixed node addresses. The test runs in its own network namespace so that it can use them.
 
-use std::{fs, net::Ipv4Addr, path::Path, process::Command};
+use std::{net::Ipv4Addr, path::Path, process::Command};
 
-use flotilla_api::v1::{AppChange, ApplyAppsRequest};
 use flotilla_chaos_tests::{
     client::{get, get_with_host},
     network,
@@ -14,7 +13,6 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, SOON, TestFleet},
 };
 use flotilla_raft_store::{Fleet, codec};
-use flotilla_spec::{AppSpec, Format};
 use serde_json::Value;
 
 use super::{fixture_path, from_hex, read_fixture};
@@ -124,48 +122,6 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
             .assert_contains("unchanged");
     }
     fleet.cli(["app", "rollback", "web", "--to", "2"]).await.assert_exit(0);
-}
-
-#[tokio::test]
-async fn neither_a_sync_that_starts_nor_a_spec_that_meant_something_else_finalizes_an_upgrade() {
-    if !network::enter_namespace("ip link set lo up") {
-        return;
-    }
-    let mut fleet = prepare("0.1");
-    for node in 0..3 {
-        fleet.node_mut(node).start().await;
-    }
-    let wait_for = async |command: &str, text: &str| {
-        eventually(text, SOON, async || {
-            let output = fleet.cli(command.split(' ')).await;
-            if output.stdout.contains(text) { Ok(()) } else { Err(output) }
-        })
-        .await;
-    };
-    let folder = fleet.directory().join("apps");
-    let write = |status: u16| {
-        let spec = format!("name = 'new'\nlisten = ['http:9011']\nroute = [{{ respond.status = {status} }}]");
-        fs::write(folder.join("new.toml"), spec).unwrap();
-    };
-    fs::create_dir(&folder).unwrap();
-    write(200);
-    let cli = fleet.cli_with_program(Path::new(PROGRAM), &[0]);
-    let _running = cli.spawn(&["sync", folder.to_str().unwrap()]);
-    wait_for("events", "applying it would finalize the upgrade").await;
-
-    let declining = "name = 'open'\nlisten = ['http:9012']\ntargets = ['127.0.0.1:1']\n\
-                     cors = { origins = ['https://a.test'], credentials = true }\n\
-                     route = [{ match.path_prefix = '/a', cors.credentials = false }]";
-    // What the CLI of 0.5 sends.
-    let spec = AppSpec::from_text(declining, Format::Toml).unwrap().to_stored();
-    let request =
-        ApplyAppsRequest { apps: vec![AppChange { spec, ..Default::default() }], ..Default::default() };
-    let refusal = fleet.node(0).client().await.unwrap().apply_apps(request).await.unwrap_err();
-    assert!(refusal.message().contains("has a table that inherits fields"), "{refusal}");
-    wait_for("cluster status", "a downgrade to 0.5 is possible").await;
-
-    write(204);
-    wait_for("cluster status", "a downgrade to 0.5 is no longer possible").await;
 }
 
 /// Checks what the nodes with the data of version 0.1 report and serve.

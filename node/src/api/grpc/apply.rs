@@ -140,7 +140,7 @@ pub(super) fn plan(
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
             let warnings = change_warnings(&caller.control, (&fleet, &after), &names, finalizes);
             let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);
-            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), finalizes, ..plan })
+            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), ..plan })
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use flotilla_spec::{AppSpec, SYNC_LABEL};
+use flotilla_spec::{AppSpec, SYNC_LABEL, migration::reread};
 
 use super::Fleet;
-use crate::{App, Cause, SyncState, fleet::sync::FileDigest, spec_digest};
+use crate::{App, ApplyApp, Cause, Change, SyncState, fleet::sync::FileDigest, spec_digest};
 
 /// `DIGEST-VERSION` in the spec that sync has sent, and `DIGEST-edited` or `DIGEST-held` in later edits.
 pub(in crate::fleet) const LABEL: &str = "synced-spec";
@@ -25,13 +25,26 @@ impl Fleet {
         }
     }
 
+    /// Whether `change` is a sync that has no spec but those that it has sent before.
+    pub(super) fn is_repeated_sync(&self, change: &Change) -> bool {
+        let Change::SyncApps { apps } = change.inner() else { return false };
+        apps.iter().all(|ApplyApp { spec, .. }| {
+            let state = self.live_app(&spec.name).ok().and_then(|app| app.sync);
+            state.is_some_and(|state| state.sent == FileDigest::of(spec))
+        })
+    }
+
     pub(super) fn store_sync_states(&mut self) {
         for (name, app) in self.apps.clone() {
             // Sync left no label in a spec that was already applied, so any app may be one of its own. But it gets an
             // attempt with a spec that has failed for a user.
             if !app.deleted && (is_synced(&app) || !self.has_failed_apply(&app)) {
-                let sync =
-                    Some(SyncState { sent: origin(last_applied(&app)), held: self.has_held_label(&app) });
+                let sent = origin(last_applied(&app));
+                let sync = Some(match with_new_meaning(&app, sent) {
+                    // Nobody has asked for that meaning, so it waits as a rolled back spec does.
+                    Some(sent) => SyncState { sent, held: true },
+                    None => SyncState { sent, held: self.has_held_label(&app) },
+                });
                 self.apps.insert(name, Arc::new(App { sync, ..App::clone(&app) }));
             }
         }
@@ -42,6 +55,13 @@ impl Fleet {
         let is_marked = in_effect.labels.get(LABEL).is_some_and(|label| label.ends_with("held"));
         (is_marked || origin(in_effect) != sent) && FileDigest::of(in_effect) != sent
     }
+}
+
+/// Identifies the file that had the digest `sent`, if its tables now inherit fields.
+fn with_new_meaning(app: &App, sent: FileDigest) -> Option<FileDigest> {
+    let mut specs = std::iter::once(&app.spec).chain(app.history.iter().rev().map(|entry| &entry.spec));
+    let file = specs.find(|spec| FileDigest::of(spec) == sent)?;
+    Some(FileDigest::of(&reread(file)?)).filter(|digest| *digest != sent)
 }
 
 fn is_synced(app: &App) -> bool {

@@ -192,6 +192,51 @@ fn a_running_sync_finalizes_nothing_and_keeps_the_rollbacks_of_0_5() {
 }
 
 #[test]
+fn a_sync_finalizes_only_with_a_spec_that_it_has_not_sent_before() {
+    let [file, edit, commit] = ["file", "edit", "commit"].map(|text| format!("description = '{text}'"));
+    let mut log = Log::new(&[OLD]);
+    for (fields, suffix) in [(&file, "1"), (&edit, "edited")] {
+        log.replay(labelled(fields, &file, suffix));
+        log.complete();
+    }
+    log.upgrade(1);
+    let sync = |fields: &str| Change::SyncApps { apps: apps(web(fields)) };
+    assert!(log.propose(sync(&file)).unwrap_err().starts_with("a sync that only reverts edits would keep"));
+    log.propose(sync(&commit)).unwrap();
+    assert!(log.0.is_finalized());
+}
+
+#[test]
+fn sync_holds_an_unchanged_file_whose_tables_now_inherit() {
+    let file = |more: &str| {
+        format!(
+            "cors = {{ origins = ['https://a.test'], credentials = true }}\n\
+             route = [{{ match.path_prefix = '/b', cors = {{ origins = ['https://b.test']{more} }} }}]"
+        )
+    };
+    let (unchanged, as_it_was_meant) = (file(""), file(", credentials = false"));
+    for is_edited in [false, true] {
+        let mut log = Log::new(&[OLD]);
+        log.replay(labelled(&as_it_was_meant, &as_it_was_meant, "1"));
+        log.complete();
+        if is_edited {
+            log.replay(labelled(
+                &format!("description = 'a'\n{as_it_was_meant}"),
+                &as_it_was_meant,
+                "edited",
+            ));
+            log.complete();
+        }
+        log.upgrade(1);
+        log.propose(Change::Finalize).unwrap();
+        let changed = [as_it_was_meant.clone(), file(", max_age = '1h'")];
+        assert!(log.0.holds(&web(&unchanged)) && !changed.iter().any(|file| log.0.holds(&web(file))));
+        log.propose(apply(&unchanged)).unwrap();
+        assert!(!log.0.holds(&web(&unchanged)));
+    }
+}
+
+#[test]
 fn an_inactive_balancer_and_a_reserved_host_are_stored_in_the_form_of_0_5_until_the_cluster_is_finalized() {
     for node in [None, Some("n7")] {
         let mut log = Log::new(&[OLD]);
