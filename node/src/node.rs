@@ -664,7 +664,6 @@ impl Node {
         tasks.spawn("restriction peers", restrictions::replication::run(restricted.clone(), replica.clone()));
         tasks.spawn("audit", self.shared.audit_queue.clone().run(replica.clone()));
         let coordinator = CoordinatorContext {
-            suspended: restricted.suspended.subscribe(),
             replica: replica.clone(),
             reports: reports.clone(),
             balancers: balancers.observed.subscribe(),

@@ -302,6 +302,12 @@ pub enum Transition {
     RolledBack { app: AppName, generation: GenerationId, missing: String },
     /// Pauses a failing rollout because automatic rollback is disabled or impossible. The user decides how to proceed.
     Pause { app: AppName, generation: GenerationId, reason: String },
+    /// Records that a rollout has come as far as it may without a promotion.
+    AwaitPromotion { app: AppName, generation: GenerationId },
+    /// Makes a candidate stable although its rollout has failed, because the stable version is dead.
+    Adopt { app: AppName, generation: GenerationId, reason: String },
+    /// Ends a candidate that waits for a person, so that the version behind it gets its turn.
+    Replace { app: AppName, generation: GenerationId },
     /// Sets the desired state of one config generation on one node to draining (`Drain`) or removed (`Remove`), never
     /// to serving (`Serve`). Used when a generation is no longer wanted or an app is moved off a node.
     Assign { node: NodeId, app: AppName, generation: GenerationId, desired: Desired },
@@ -340,6 +346,9 @@ impl Transition {
             | Self::RollBack { app, .. }
             | Self::RolledBack { app, .. }
             | Self::Pause { app, .. }
+            | Self::AwaitPromotion { app, .. }
+            | Self::Adopt { app, .. }
+            | Self::Replace { app, .. }
             | Self::Assign { app, .. }
             | Self::Forget { app, .. }
             | Self::Place { app, .. }

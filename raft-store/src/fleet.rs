@@ -371,6 +371,9 @@ impl Fleet {
                 self.finish_rollback(at, app, *generation, missing)
             }
             Transition::Pause { app, generation, reason } => self.pause(at, app, *generation, reason),
+            Transition::AwaitPromotion { app, generation } => self.await_promotion(at, app, *generation),
+            Transition::Adopt { app, generation, reason } => self.adopt(at, app, *generation, reason),
+            Transition::Replace { app, generation } => self.replace_candidate(at, app, *generation),
             Transition::Assign { node, app, generation, desired } => {
                 self.assign(at, *node, app, *generation, *desired)
             }

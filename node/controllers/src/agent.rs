@@ -707,7 +707,7 @@ impl Agent {
         let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
         self.end_activation_after(
             key,
-            crash_journal::activation_period(generation.spec.rollout.min_healthy, rollout),
+            crash_journal::activation_period(generation.spec.rollout.bake(), rollout),
         );
     }
 

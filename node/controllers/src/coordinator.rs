@@ -36,7 +36,6 @@ use crate::{
     coordinator::plan::WaitStatus,
     host::{blocking, clock, resync},
     raft::replica::{self, FIRST_NODE, Replica},
-    restrictions::SuspendedApps,
     telemetry::metrics,
 };
 use dirty_set::DirtySet;
@@ -79,8 +78,6 @@ pub struct CoordinatorContext {
     pub reports: Arc<Reports>,
     pub balancers: watch::Receiver<Arc<Vec<ObservedBalancer>>>,
     pub status: Arc<CoordinatorStatus>,
-    /// The apps that are paused or in maintenance, whose lack of traffic must not fail a rollout.
-    pub suspended: watch::Receiver<Arc<SuspendedApps>>,
     /// How long a node may go without sending a status report to the leader before it counts as lost.
     pub lost_after: Duration,
     pub rebalances: bool,
@@ -256,7 +253,6 @@ impl Coordinator {
         let (started, next_expiry) = (Instant::now(), replica.liveness.next_expiry());
         let mut observed = context.reports.observed(self.since.elapsed());
         observed.balancers = context.balancers.borrow().clone();
-        self.windows.suspended = context.suspended.borrow().clone();
         observed.lost_after = Some(context.lost_after);
         // The id of a member is the index of the log entry that has added it.
         let joined = fleet.members.keys().copied().filter(|node| node.0 > since);
@@ -282,6 +278,7 @@ impl Coordinator {
         if is_idle && is_steady && self.rebalance_task.is_none() {
             self.idle_until = next_expiry.map(|at| at.min(self.sampled_at + SAMPLE_INTERVAL));
         }
+        plan.commands.retain(|transition| fleet.admits(transition));
         self.defer_cleanup(&mut plan.commands);
         let drains = std::mem::take(&mut plan.drains);
         context.status.drains.send_if_modified(|published| {
@@ -452,6 +449,9 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::RollBack { .. }
         | Transition::RolledBack { .. }
         | Transition::Pause { .. }
+        | Transition::AwaitPromotion { .. }
+        | Transition::Adopt { .. }
+        | Transition::Replace { .. }
         | Transition::PlaceStable { .. }
         | Transition::JoinRollout { .. }
         | Transition::Place { .. }
@@ -490,6 +490,13 @@ fn log(transition: &Transition) {
         Transition::Pause { app, generation, reason } => {
             warn!(%app, %generation, %reason, "rollout paused");
         }
+        Transition::Adopt { app, generation, reason } => {
+            warn!(%app, %generation, %reason, "rollout failed, but the stable version is dead")
+        }
+        Transition::AwaitPromotion { app, generation } => {
+            info!(%app, %generation, "rollout awaits promotion")
+        }
+        Transition::Replace { app, generation } => info!(%app, %generation, "rollout superseded"),
         Transition::AdvanceDrain { node, phase, why } => info!(%node, %phase, %why, "drain phase changed"),
         Transition::RecordPresence { node, presence: Presence::Down, why } => {
             warn!(%node, %why, "node is down")

@@ -244,7 +244,6 @@ impl Member {
         let context = CoordinatorContext {
             replica: replica.clone(),
             reports: self.reports.clone(),
-            suspended: watch::Sender::default().subscribe(),
             balancers: balancers.subscribe(),
             status: Arc::default(),
             lost_after: self.lost_after,
@@ -338,7 +337,7 @@ impl Member {
 
     /// Says why this leader would refuse `rollout abort`, as the API does before it proposes the change.
     pub fn rollback_obstacle(&self, app: &AppName) -> Option<String> {
-        coordinator::plan::abort_obstacle(&self.fleet(), &self.reports.observed_if_leader()?, app, false)
+        coordinator::plan::abort_obstacle(&self.fleet(), &self.reports.observed_if_leader()?, app)
     }
 
     /// Builds the cluster state change that `app apply` would propose for an app spec if it ran on this simulated node.
@@ -384,7 +383,6 @@ impl Member {
             },
             extensions: Arc::default(),
             stats: Default::default(),
-            baselines: Default::default(),
             generations,
         }
     }

@@ -1,8 +1,7 @@
-//! The rule for every withdrawal: what serves is withdrawn only when its successor can answer at least as well.
-//! Performs no I/O.
+//! Judges how much a generation can answer on a node, by the endpoints that it can really use: discovered, healthy, and
+//! with a weight. Performs no I/O.
 //!
-//! Generations are judged by the endpoints that a node can really use: discovered, healthy, and with a weight. The agent
-//! applies the rule to each shift on its node, the leader to a rollback and to the drain of a target, and
+//! The agent applies that to each shift on its node, the leader to a rollback and to the drain of a target, and
 //! `balancer::leaving` to a move between nodes.
 
 use std::collections::BTreeSet;
@@ -230,7 +229,15 @@ pub(crate) fn targets<'a>(
     Some(Targets { app, spec: &generation.spec, reports: &report.targets })
 }
 
+/// Whether a node has not loaded a generation yet, or it lacks an endpoint only because a first check is unfinished.
+pub(crate) fn is_starting(fleet: &Fleet, key: &GenerationKey, report: &GenerationReport) -> bool {
+    report.readiness == Readiness::Preparing && report.digest == [0; 32]
+        || targets(fleet, key, report).is_some_and(|it| it.is_pending())
+}
+
 /// Whether a node must not yet give traffic to the generation `key`, whatever it is assigned. `reports` are its own.
+///
+/// A newer version takes over when it is ready. An older one is a return that was ordered, and only must have started.
 pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &GenerationKey) -> bool {
     let successor = reports.get(key);
     if successor.is_some_and(|report| report.percent > 0) {
@@ -239,29 +246,14 @@ pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &Generatio
     let others = || reports.range(app_range(&key.0)).filter(|(other, _)| *other != key);
     // A draining generation still has the ports that are closing.
     let closing = || others().rfind(|(_, report)| report.readiness == Readiness::Draining);
-    let Some((current, serving)) = others().rfind(|(_, report)| report.percent > 0).or_else(closing) else {
+    let Some((current, _)) = others().rfind(|(_, report)| report.percent > 0).or_else(closing) else {
         return false;
     };
-    let is_prepared = |report: &&std::sync::Arc<GenerationReport>| {
-        matches!(report.readiness, Readiness::Preparing | Readiness::Ready)
-    };
-    let Some(successor) = successor.filter(is_prepared) else { return true };
-    let is_newer = key.1 > current.1;
-    // The report may be older than the drain of its last target.
-    let is_unusable = |new: Targets<'_>| {
-        new.spec.rollout.min_healthy_targets > 0
-            && (!new.can_authorize() || successor.can_respond && !new.can_respond())
-    };
-    if is_newer && successor.is_healthy() && !targets(fleet, key, successor).is_some_and(is_unusable) {
-        return false;
+    match successor.filter(|report| matches!(report.readiness, Readiness::Preparing | Readiness::Ready)) {
+        Some(report) if key.1 > current.1 => !report.is_healthy(),
+        Some(report) => is_starting(fleet, key, report),
+        None => true,
     }
-    // After a restart, what worked before counts as working until its first checks say otherwise.
-    let to_match = match targets(fleet, current, serving).is_some_and(|targets| targets.is_pending()) {
-        true => Coverage::Main,
-        false => coverage(fleet, current, serving),
-    };
-    // A newer version has yet to prove itself, so its targets alone are not enough.
-    (is_newer && to_match >= Coverage::MainInPanic) || coverage(fleet, key, successor) < to_match
 }
 
 /// Returns the pools of an app that lose their last usable or healthy endpoint on some node through `change`, which

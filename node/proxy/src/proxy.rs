@@ -745,11 +745,6 @@ impl Proxy {
             .map(|stats| stats.sum_with_limit())
     }
 
-    /// Returns how many connections have begun their first request, or their session, with a generation.
-    pub fn accepted_connections(&self, app: &str, generation: u64) -> u64 {
-        self.0.state().stats(app, generation).map_or(0, |stats| stats.accepted())
-    }
-
     /// Returns how many open requests have had no response head for [`GenerationStats::UNANSWERED_AFTER`].
     pub fn unanswered_requests(&self, app: &str, generation: u64) -> u64 {
         self.0.state().stats(app, generation).map_or(0, |stats| stats.unanswered(tokio::time::Instant::now()))

@@ -41,10 +41,12 @@ mod tests {
 
     fn read(lines: &[&str]) -> Result<File, Vec<DecodeError>> {
         let mut file: File = decode(&Node::parse(&lines.join("\n"), Format::Toml).unwrap())?;
-        // These two are stored even with their default.
+        // These are stored even with their default.
         for app in &mut file.app {
             app.timeouts.response_header.take_if(|timeout| *timeout == Duration::from_secs(3600));
             app.balance.panic_threshold.take_if(|percent| *percent == 0);
+            app.rollout.min_healthy.take_if(|bake| *bake == Duration::from_secs(10));
+            app.rollout.healthy_deadline.take_if(|deadline| *deadline == Duration::from_secs(300));
         }
         Ok(file)
     }

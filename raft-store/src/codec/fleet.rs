@@ -301,6 +301,7 @@ pub(crate) mod wire {
         AsSpecified = 0,
         Promoted = 1,
         Full = 2,
+        Awaited = 3,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -748,6 +749,7 @@ impl From<&Rollout> for wire::Rollout {
             .into(),
             promotion: match rollout.promotion {
                 Promotion::AsSpecified => wire::Promotion::AsSpecified,
+                Promotion::Awaited => wire::Promotion::Awaited,
                 Promotion::Promoted => wire::Promotion::Promoted,
                 Promotion::Full => wire::Promotion::Full,
             }
@@ -774,6 +776,7 @@ impl TryFrom<wire::Rollout> for Rollout {
             },
             promotion: match wire::Promotion::try_from(rollout.promotion) {
                 Ok(wire::Promotion::AsSpecified) => Promotion::AsSpecified,
+                Ok(wire::Promotion::Awaited) => Promotion::Awaited,
                 Ok(wire::Promotion::Promoted) => Promotion::Promoted,
                 Ok(wire::Promotion::Full) => Promotion::Full,
                 Err(_) => return required(None, "unknown rollout promotion"),

@@ -159,12 +159,12 @@ impl Fleet {
         Some(&self.generation(&app.spec.name, app.serving?).ok()?.spec)
     }
 
-    /// The specs of an app that nodes may have to start: the latest one, and the one that is serving traffic if it
-    /// differs.
+    /// The specs of an app that nodes may have to start: the latest one, the candidate's and the stable one.
     pub fn specs_in_use<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<AppSpec>> {
-        let serving = app.serving.filter(|serving| *serving != app.wanted);
-        let serving = serving.and_then(|serving| self.generation(&app.spec.name, serving).ok());
-        std::iter::once(&app.spec).chain(serving.map(|serving| &serving.spec))
+        let older = self.candidate(&app.spec.name).map(|(id, _)| id).into_iter().chain(app.serving);
+        let older =
+            older.filter(|id| *id != app.wanted).filter_map(|id| self.generation(&app.spec.name, id).ok());
+        std::iter::once(&app.spec).chain(older.map(|record| &record.spec))
     }
 
     pub(super) fn apply_apps(&mut self, at: LogPosition, apps: &[ApplyApp], author: Author) -> ApplyResult {
@@ -228,7 +228,7 @@ impl Fleet {
         if !record.deleted {
             self.check_version(app, if_version)?;
             self.check_has_no_domains(app)?;
-            self.supersede(at, app);
+            self.supersede_all_but(at, app, None);
             if let Some(record) = self.apps.get_mut(app) {
                 let record = Arc::make_mut(record);
                 record.deleted = true;
@@ -355,7 +355,7 @@ impl Fleet {
         let name = &proposal.spec.name;
         let generation = GenerationId(at.index);
         let sync = self.sync_state_after(&proposal.spec, proposal.author);
-        self.supersede(at, name);
+        self.make_room(at, name);
         let previous = self.apps.get(name).cloned();
         let live = previous.as_ref().filter(|app| !app.deleted);
         let serving = live.and_then(|app| app.serving);
@@ -421,12 +421,15 @@ impl Fleet {
         AppChanged { app: name.clone(), outcome, version, generation }
     }
 
-    /// Drops the oldest versions, except the last two that completed: the stable one, and the target of a rollback.
+    /// Drops the oldest versions, except the candidate and the last two that completed: the stable one, and the target of
+    /// a rollback.
     fn trim_history(&mut self, history: &mut VecDeque<HistoryEntry>) {
         while history.len() > HISTORY_MAX {
             let has_completed = |index: &usize| history[*index].outcome == Some(RolloutState::Completed);
             let kept = Vec::from_iter((0..history.len()).rev().filter(has_completed).take(2));
-            let oldest = (0..history.len()).take_while(|index| kept.contains(index)).count();
+            let oldest = (0..history.len())
+                .take_while(|index| kept.contains(index) || history[*index].outcome.is_none())
+                .count();
             if oldest > 0 && self.follows(Rule::KeptVersions) {
                 self.record_rule_use();
                 history.remove(oldest);
@@ -472,14 +475,12 @@ impl Fleet {
         }
     }
 
-    /// Records in an app's version history how the rollout of its latest config generation ended.
-    pub(super) fn record_outcome(&mut self, app: &AppName, outcome: RolloutState) {
+    /// Records in an app's history how the rollout of a generation has ended.
+    pub(super) fn record_outcome(&mut self, app: &AppName, generation: GenerationId, outcome: RolloutState) {
         let Some(record) = self.apps.get_mut(app) else { return };
-        if record.history.back().is_some_and(|last| last.outcome.is_none()) {
-            let record = Arc::make_mut(record);
-            if let Some(last) = record.history.back_mut() {
-                last.outcome = Some(outcome);
-            }
+        if let Some(entry) = Arc::make_mut(record).history.iter_mut().rfind(|it| it.generation == generation)
+        {
+            entry.outcome.get_or_insert(outcome);
         }
     }
 

@@ -98,7 +98,6 @@ impl Fleet {
             );
             for (entry, next) in history.iter().zip(history.iter().skip(1)) {
                 hold!(entry.version < next.version, "{name}: versions are out of order");
-                hold!(entry.outcome.is_some(), "{name}: version {} has no outcome", entry.version);
             }
             for entry in history {
                 let from_backup = entry.generation.0 == 0;
@@ -177,8 +176,13 @@ impl Fleet {
             let app = &self.apps[name];
             let unfinished = !rollout.state.is_finished();
             hold!(
-                !unfinished || (app.wanted == *generation && !app.deleted),
-                "{name}: generation {generation} has an unfinished rollout but is not wanted"
+                !unfinished || !app.deleted && self.unfinished_rollouts(name).any(|(id, _)| id == app.wanted),
+                "{name}: generation {generation} has an unfinished rollout, but the latest one has not"
+            );
+            let is_waiting = unfinished && self.candidate(name).is_some_and(|(id, _)| id != *generation);
+            hold!(
+                !is_waiting || *generation == app.wanted && !self.has_traffic(name, *generation),
+                "{name}: generation {generation} is a second candidate"
             );
             let state = Some(rollout.state);
             let outcome = outcomes.get(key).copied();

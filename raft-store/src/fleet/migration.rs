@@ -140,6 +140,11 @@ impl Fleet {
         }
     }
 
+    /// Whether a decision of the coordinator may enter the log. Without it, a rollout stays as it is until a user acts.
+    pub fn admits(&self, transition: &crate::Transition) -> bool {
+        self.is_finalized() || matches!(form::of_transition(transition), Form::Old)
+    }
+
     fn admit_apply(&self, command: &Command) -> Result<Admission, TooNew> {
         self.check_may_apply()?;
         let before = self.finalized();

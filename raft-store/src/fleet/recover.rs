@@ -110,7 +110,7 @@ impl Fleet {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
             let is_unpromoted =
-                rollout.state == RolloutState::Progressing && rollout.promotion == Promotion::AsSpecified;
+                rollout.state == RolloutState::Progressing && rollout.promotion < Promotion::Promoted;
             if is_manual && is_unpromoted && rollout.from.is_some() {
                 let reason = "the cluster was recovered; resume the rollout when its nodes are back";
                 let paused = self.pause(at, &app, generation, reason);

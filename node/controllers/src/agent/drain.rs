@@ -74,7 +74,7 @@ pub(super) fn defer_removal(
 
 /// Returns the rollout whose end will take an app from this node.
 pub(super) fn rollout_elsewhere<'a>(fleet: &'a Fleet, me: NodeId, app: &AppName) -> Option<&'a Rollout> {
-    let rollout: &Rollout = fleet.rollouts.get(&(app.clone(), fleet.apps.get(app)?.wanted))?;
+    let rollout: &Rollout = fleet.candidate(app)?.1;
     let is_left_out = rollout.state == RolloutState::Progressing && !rollout.steps.contains_key(&me);
     (is_left_out && fleet.members.get(&me)?.wants_traffic()).then_some(rollout)
 }

@@ -1,9 +1,6 @@
 //! Measures this node's load for its reports to the leader: new sessions, connections and CPU time.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_api::v1::ExpiringCertificate;
 use flotilla_proxy::Proxy;
@@ -17,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     balancer::local::WORKER_STALL_MAX,
-    cluster::observed::{AppLoad, Baseline, NodeLoad},
+    cluster::observed::{AppLoad, NodeLoad},
 };
 
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,11 +22,6 @@ const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 const EXPIRING_MAX: usize = 16;
 /// Minimum length of the window over which the node measures its load; rates from shorter windows are too noisy.
 const WINDOW: Duration = Duration::from_secs(1);
-/// How much history of each app's load is kept, as the baseline against which traffic during a rollout is compared.
-const BASELINE_PERIOD: Duration = Duration::from_secs(10);
-/// How long an app must have received requests continuously before its traffic counts as steady rather than bursty,
-/// when a rollout's baseline load is measured.
-const STEADY_PERIOD: Duration = Duration::from_secs(2);
 
 pub(crate) struct LoadMeter {
     /// Start of the current time window over which the node measures its session rate and CPU usage.
@@ -49,16 +41,8 @@ pub(crate) struct LoadMeter {
     quiet_since: Instant,
     /// Whether any app had open connections or new requests when the node last measured its load.
     had_load: bool,
-    /// The completed time windows in which this node's load was measured, newest first.
-    history: VecDeque<PastWindow>,
     expiring: Vec<ExpiringCertificate>,
     expiring_due_at: Instant,
-}
-
-/// A completed load measurement window, with the number of sessions that each app started in it. Idle apps are omitted.
-struct PastWindow {
-    duration: Duration,
-    started: BTreeMap<AppName, u64>,
 }
 
 impl LoadMeter {
@@ -76,15 +60,9 @@ impl LoadMeter {
             sessions: 0,
             quiet_since: now,
             had_load: false,
-            history: VecDeque::new(),
             expiring: Vec::new(),
             expiring_due_at: now,
         }
-    }
-
-    /// Load of an app on this node in the last few seconds.
-    pub(crate) fn baseline(&self, app: &AppName) -> Baseline {
-        compute_baseline(&self.history, app)
     }
 
     pub(crate) fn measure(&mut self, proxy: &Proxy) -> NodeLoad {
@@ -109,8 +87,6 @@ impl LoadMeter {
         NodeLoad {
             expiring: self.expiring.clone(),
             concerns: flotilla_proxy::Concern::all(),
-            unanswered: BTreeMap::new(),
-            accepted: BTreeMap::new(),
             old_processes: Vec::new(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
@@ -156,14 +132,8 @@ impl LoadMeter {
             // The count restarts at 0 if an app is removed and added again.
             (app.clone(), started.saturating_sub(previous))
         });
-        let counts: BTreeMap<AppName, u64> = counts.filter(|(_, count)| *count > 0).collect();
-        self.rates = counts.iter().map(|(app, count)| (app.clone(), count * 1000 / millis)).collect();
-        self.history.push_front(PastWindow { duration: window, started: counts });
-        let mut retained = Duration::ZERO;
-        self.history.retain(|past| {
-            retained += past.duration;
-            retained < BASELINE_PERIOD + past.duration
-        });
+        self.rates =
+            counts.filter(|(_, count)| *count > 0).map(|(app, count)| (app, count * 1000 / millis)).collect();
         let cpu_time = process_cpu_time();
         let used = cpu_time.saturating_sub(self.cpu_time).as_millis() * 100;
         self.cpu_percent =
@@ -173,30 +143,6 @@ impl LoadMeter {
             self.started = started;
         }
     }
-}
-
-fn compute_baseline(past: &VecDeque<PastWindow>, app: &AppName) -> Baseline {
-    let (mut elapsed, mut total, mut since_first) = (Duration::ZERO, 0, Duration::ZERO);
-    let mut least = None;
-    for past in past {
-        let count = past.started.get(app).copied().unwrap_or(0);
-        if elapsed < STEADY_PERIOD {
-            let rate = per_minute(count, past.duration);
-            least = Some(least.unwrap_or(rate).min(rate));
-        }
-        elapsed += past.duration;
-        total += count;
-        since_first = if count > 0 { elapsed } else { since_first };
-    }
-    // Traffic is not steady until there is enough history.
-    let min_rate = least.filter(|_| elapsed >= STEADY_PERIOD).unwrap_or(0);
-    Baseline { requests: per_minute(total, since_first), min_rate, rejected: 0 }
-}
-
-/// Converts `count` events in `time` to a rate per minute.
-pub(crate) fn per_minute(count: u64, time: Duration) -> u64 {
-    let count = u128::from(count) * 60_000 / time.as_millis().max(1);
-    u64::try_from(count).unwrap_or(u64::MAX)
 }
 
 /// The user and system CPU time that this process has used.
@@ -226,30 +172,6 @@ mod tests {
     use flotilla_proxy::ProxyConfig;
 
     use super::*;
-
-    #[test]
-    fn the_baseline_is_steady_only_if_requests_arrived_continuously() {
-        let web = AppName::parse("web").unwrap();
-        // The cases: requests in each second, newest first; requests per minute; the minimum rate per minute.
-        for (seconds, requests, min_rate) in [
-            (&[][..], 0, 0),
-            (&[0, 0, 0, 0, 0], 0, 0),
-            (&[90, 110, 90, 110], 6000, 5400),
-            (&[90, 110, 0, 0, 0], 6000, 5400),
-            // The traffic has just started, or has paused.
-            (&[100], 6000, 0),
-            (&[100, 0, 0], 6000, 0),
-            (&[0, 0, 300, 0, 0], 6000, 0),
-        ] {
-            let past = |count: &u64| {
-                let started =
-                    if *count > 0 { BTreeMap::from([(web.clone(), *count)]) } else { BTreeMap::new() };
-                PastWindow { duration: Duration::from_secs(1), started }
-            };
-            let expected = Baseline { requests, min_rate, rejected: 0 };
-            assert_eq!(compute_baseline(&seconds.iter().map(past).collect(), &web), expected, "{seconds:?}");
-        }
-    }
 
     #[test]
     fn a_node_reports_overload_when_memory_is_low() {

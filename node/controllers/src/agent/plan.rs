@@ -193,6 +193,7 @@ pub struct ReportInputs<'a> {
 pub(crate) struct ReplacedGeneration<'a> {
     pub spec: &'a AppSpec,
     pub targets: &'a [TargetStatus],
+    pub probes: &'a [ProbeReport],
 }
 
 /// The digests of a generation's spec and of the proxy configuration that was compiled from it.
@@ -258,15 +259,15 @@ pub fn report(
             .copied()
             .filter(|target| !matches!(target.dependency, Dependency::Keys(_) | Dependency::Files)),
     );
-    let (missing, warnings) = evaluate_targets(&servers, generation.spec.rollout.min_healthy_targets);
+    // A version that replaces one must only be no worse. Any other needs a target.
+    let needed = generation.spec.rollout.min_healthy_targets.unwrap_or(replaced.is_none().into());
+    let (missing, warnings) = evaluate_targets(&servers, needed);
     let targets = target_reports(&generation.spec, &status.targets);
     let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
     let can_respond = usable.is_some_and(|usable| usable.can_respond());
     // Without a predecessor on this node, it takes the clients of one on other nodes.
     let is_successor = app.and_then(|app| app.serving).is_some_and(|serving| serving.0 < status.generation);
-    let needs_target = is_successor
-        && generation.spec.rollout.min_healthy_targets > 0
-        && !usable.is_some_and(|usable| usable.lacks_all_files());
+    let needs_target = is_successor && needed > 0 && !usable.is_some_and(|usable| usable.lacks_all_files());
     let obstacle = missing
         .or_else(|| match usable.zip(replaced) {
             Some((usable, replaced)) => unhealthy_pools(usable, &wanted, replaced),
@@ -276,7 +277,7 @@ pub fn report(
         })
         .or_else(|| unchecked_target(&status.targets, status.phase))
         .or_else(|| missing_roots(&status.targets, replaced))
-        .or_else(|| blocking_probes(&probes, status.phase));
+        .or_else(|| blocking_probes(&probes, status.phase, replaced.map_or(&[], |it| it.probes)));
     let (readiness, obstacle) = match status.phase {
         Phase::Prepared if obstacle.is_none() => (Readiness::Ready, None),
         Phase::Prepared => (Readiness::Preparing, obstacle),
@@ -341,20 +342,22 @@ fn unchecked_target(targets: &[TargetStatus], phase: Phase) -> Option<Obstacle> 
     })
 }
 
-/// Names the probes that are failing, and until the generation serves traffic, readiness probes that have not passed yet.
-fn blocking_probes(probes: &[ProbeReport], phase: Phase) -> Option<Obstacle> {
+/// Names the probes that are failing, unless they do in the replaced generation too, and until the generation serves
+/// traffic, readiness probes without a result.
+fn blocking_probes(probes: &[ProbeReport], phase: Phase, of_replaced: &[ProbeReport]) -> Option<Obstacle> {
     let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
-        (_, ProbeState::Failing) => true,
+        (_, ProbeState::Failing) => {
+            !of_replaced.iter().any(|old| old.name == probe.name && old.state == ProbeState::Failing)
+        }
         (ProbeKind::Readiness, ProbeState::Pending) => phase == Phase::Prepared,
         (ProbeKind::Liveness, ProbeState::Pending) => false,
     };
     join(probes.iter().filter(is_blocking).map(|probe| Obstacle::Blocked(probe.to_string())))
 }
 
-/// Returns the readiness and liveness probes to run, keyed by config generation and by position in the app spec: those
-/// of generations that are being prepared or are serving. A superseded generation that is still loaded is not probed,
-/// and rollouts do not wait for it.
+/// Returns the probes to run, keyed by generation and by position in the spec. Those of the stable version run until a
+/// rollout ends, so that the candidate can be compared with it.
 pub fn probes<'a>(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, Phase>,
@@ -364,15 +367,12 @@ pub fn probes<'a>(
     for (key, phase) in running {
         let is_wanted = assigned.get(key).is_some_and(|assignment| should_run(assignment.desired));
         let Some(spec) = spec(key).filter(|spec| is_wanted && !spec.probe.is_empty()) else { continue };
-        let split = traffic(assigned, &key.0, |_| true);
-        if split.is_some_and(|split| key.1 < split.newest && Some(key.1) != split.rest) {
-            continue;
-        }
+        let has_served = assigned.get(key).is_some_and(|assignment| assignment.desired == Desired::Serve);
         for (index, probe) in spec.probe.iter().enumerate() {
             let is_active = match (probe.kind, phase) {
                 (_, Phase::Draining | Phase::Removing) => false,
                 (flotilla_spec::ProbeKind::Readiness, Phase::Prepared | Phase::Serving) => true,
-                (flotilla_spec::ProbeKind::Liveness, Phase::Prepared) => false,
+                (flotilla_spec::ProbeKind::Liveness, Phase::Prepared) => has_served,
                 (flotilla_spec::ProbeKind::Liveness, Phase::Serving) => true,
             };
             if is_active {
@@ -452,20 +452,14 @@ fn unhealthy_pools(
     targets: &[&TargetStatus],
     replaced: ReplacedGeneration<'_>,
 ) -> Option<Obstacle> {
-    let needed = new.spec.rollout.min_healthy_targets.min(1);
-    // A drained pool takes nothing away if only new ports lead to it.
-    let has_clients = |pool: &str| {
-        let mut spec = new.spec.clone();
-        spec.listen.retain(|listen| replaced.spec.listen.iter().any(|old| old.port == listen.port));
-        spec.listen.is_empty() || spec.pools_with_traffic().contains(pool)
-    };
+    let needed = new.spec.rollout.min_healthy_targets.unwrap_or(1).min(1);
     let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], dependency: &Dependency| {
         let in_pool: Vec<_> =
             targets.iter().copied().filter(|target| target.dependency == *dependency).collect();
         let (missing, _) = evaluate_targets(&in_pool, needed);
         let is_drained =
             of.spec.pools().any(|pool| dependency.pool() == Some(pool.name) && !of.has_endpoint(&pool));
-        match missing.is_none() && needed > 0 && is_drained && dependency.pool().is_some_and(has_clients) {
+        match missing.is_none() && needed > 0 && is_drained {
             true => blocked(DRAINED),
             false => missing,
         }
@@ -668,7 +662,11 @@ mod tests {
                 reports: &target_reports(&spec, &down),
             };
             for (targets, waits) in [(&down[..0], is_required), (&down[..], false)] {
-                let reason = unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
+                let reason = unhealthy_pools(
+                    new,
+                    &[&down[0]],
+                    ReplacedGeneration { spec: &spec, targets, probes: &[] },
+                );
                 let reason = reason.map(|obstacle| obstacle.to_string()).unwrap_or_default();
                 assert_eq!(reason.contains(&format!("pool `{name}`: 0 of 1")), waits, "{reason}");
             }
@@ -700,7 +698,7 @@ mod tests {
             let [old, new] = [was_up, is_up].map(|is_up| [target("a:1", is_up), target("b:1", true)]);
             let app = &log.fleet.apps[&key("web", 0).0];
             let usable = Targets { app, spec: &spec, reports: &target_reports(&spec, &new) };
-            let replaced = ReplacedGeneration { spec: &spec, targets: &old };
+            let replaced = ReplacedGeneration { spec: &spec, targets: &old, probes: &[] };
             let reason = unhealthy_pools(usable, &new.each_ref(), replaced);
             let reason = reason.map(|obstacle| obstacle.to_string()).unwrap_or_default();
             assert_eq!(reason.contains("pool `p`: 0 of 1"), was_up && !is_up, "{reason}");

@@ -161,17 +161,21 @@ impl Agent {
         let (record, rejection) = (self.records.get(key), self.records.rejection(key));
         let known = record.map(|record| record.runtime).unwrap_or_default();
         let app = fleet.apps.get(&key.0).map(|app| &**app);
-        // The generation that has the traffic, or during a rollout the one that had it.
+        // The generation that has the traffic, or during a rollout the one that had it, or the one whose ports close.
         let older = || running.range(app_range(&key.0)).filter(|(other, _)| other.1 < key.1);
-        let replaced = older()
+        let served = older()
             .rfind(|(_, status)| status.percent > 0)
             .or_else(|| older().find(|(other, _)| app.is_some_and(|app| app.serving == Some(other.1))))
-            .and_then(|(other, status)| {
-                Some(plan::ReplacedGeneration {
-                    spec: &fleet.generations.get(other)?.spec,
-                    targets: &status.targets,
-                })
+            .or_else(|| {
+                older()
+                    .rfind(|(_, status)| status.phase == Phase::Draining)
+                    .filter(|_| running.get(key).is_some_and(|own| own.phase == Phase::Prepared))
             });
+        let probes = served.map(|(other, _)| self.probes.reports_for(other)).unwrap_or_default();
+        let replaced = served.and_then(|(other, status)| {
+            let spec = &fleet.generations.get(other)?.spec;
+            Some(plan::ReplacedGeneration { spec, targets: &status.targets, probes: &probes })
+        });
         let inputs = plan::ReportInputs {
             rejected: rejection.map(|rejection| rejection.reason.as_str()),
             compiled: known.compiled,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flotilla_api::v1::{CanvassRequest, OldProcess};
 use flotilla_node_core::migration;
 use flotilla_proxy::{GenerationStats, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
@@ -15,16 +15,14 @@ use tracing::{debug, error};
 
 use super::{GenerationKey, state::retain_for_apps};
 use crate::{
-    agent::{
-        extensions,
-        load::{LoadMeter, per_minute},
-    },
+    agent::{extensions, load::LoadMeter},
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Baseline, Generations, ImpairedApps, NodeLoad, Outranked, RunningState, delta},
+        observed::{Generations, ImpairedApps, NodeLoad, Outranked, RunningState, delta},
         reports::{GenerationReports, Report, Reports},
     },
+    coordinator::pace,
     raft::{
         elections::is_voter,
         liveness::STUCK_AFTER,
@@ -64,20 +62,16 @@ pub async fn report(
     let mut last_ack: Option<AckedReport> = None;
     let mut first_report: Option<(NodeId, Instant)> = None;
     let mut comparisons = RolloutComparisons::default();
-    let measure = |meter: &mut LoadMeter, comparisons: &RolloutComparisons| {
-        let [unanswered, accepted] = [Proxy::unanswered_requests, Proxy::accepted_connections]
-            .map(|count| comparisons.counts(&proxy, count));
+    let measure = |meter: &mut LoadMeter| {
         let load = meter.measure(&proxy);
         // Workers that have exited make no progress either.
         Arc::new(NodeLoad {
             is_stalled: load.is_stalled && !stopping.is_cancelled(),
-            unanswered,
-            accepted,
             old_processes: old_processes.borrow().clone().unwrap_or_default(),
             ..load
         })
     };
-    let mut load = measure(&mut meter, &comparisons);
+    let mut load = measure(&mut meter);
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let known = metrics.borrow_and_update().current_leader;
@@ -112,7 +106,6 @@ pub async fn report(
                 rotation,
                 extensions: extensions::names(),
                 stats: comparisons.generation_stats(replica.me(), &replica.fleet(), &proxy),
-                baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
                 generations: previous.map_or_else(
                     || GenerationReports::Full(generations.clone()),
                     |previous| {
@@ -136,7 +129,7 @@ pub async fn report(
             () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
-                load = measure(&mut meter, &comparisons);
+                load = measure(&mut meter);
                 comparisons.mark_recent(&load, &proxy);
                 if Instant::now() >= store_size_due {
                     store_bytes = replica.store.size_bytes().unwrap_or(0);
@@ -160,11 +153,6 @@ struct AckedReport {
 struct RolloutComparisons {
     fleet: Arc<Fleet>,
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
-    /// When this process first saw each config generation that is serving, or is supposed to serve, on this node.
-    first_seen: BTreeMap<GenerationKey, Instant>,
-    /// For each config generation being rolled out: its current percentage of the app's traffic on this node, and the
-    /// app's load just before that percentage took effect. That load serves as a baseline for comparison.
-    baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
     /// Two earlier readings of the counters of each serving generation, older first. A rollout gets the traffic since the
     /// older one, so that it compares with what the old generation does now, and not with its whole life.
     marks: BTreeMap<GenerationKey, [GenerationStats; 2]>,
@@ -172,17 +160,14 @@ struct RolloutComparisons {
 }
 
 impl RolloutComparisons {
-    /// Both generations are measured against the latency limit of the newest spec.
+    /// Both generations are measured against the latency limit of the candidate.
     fn read(&self, app: &AppName, generation: GenerationId, proxy: &Proxy) -> Option<GenerationStats> {
-        proxy.rollout_stats(app.as_str(), generation.0, self.fleet.apps.get(app)?.spec.rollout.abort_on.p99)
-    }
-
-    fn counts(&self, proxy: &Proxy, count: fn(&Proxy, &str, u64) -> u64) -> BTreeMap<GenerationKey, u64> {
-        self.pairs
-            .values()
-            .flatten()
-            .map(|key| (key.clone(), count(proxy, key.0.as_str(), key.1.0)))
-            .collect()
+        let limiting = self.pairs.get(app).map_or(generation, |[_, candidate]| candidate.1);
+        proxy.rollout_stats(
+            app.as_str(),
+            generation.0,
+            self.fleet.generation(app, limiting).ok()?.spec.rollout.abort_on.p99,
+        )
     }
 
     fn mark_recent(&mut self, load: &NodeLoad, proxy: &Proxy) {
@@ -209,62 +194,20 @@ impl RolloutComparisons {
         proxy: &Proxy,
     ) -> BTreeMap<GenerationKey, GenerationStats> {
         for app in fleet.apps_changed_on(me, &self.fleet) {
-            self.track_generations(fleet, &app);
-            match compared_generations(fleet, &app) {
-                Some(keys) => drop(self.pairs.insert(app, keys)),
+            let stable = fleet.apps.get(&app).and_then(|record| record.serving);
+            retain_for_apps(&mut self.marks, &[app.clone()].into(), |key, _| Some(key.1) == stable);
+            match pace::gated_generations(fleet, &app) {
+                Some(ids) => drop(self.pairs.insert(app.clone(), ids.map(|id| (app.clone(), id)))),
                 None => drop(self.pairs.remove(&app)),
             }
         }
         self.fleet = fleet.clone();
-        // Cache hits count, as they do in the baseline.
         let tally = |key: &GenerationKey| {
             let total = self.read(&key.0, key.1, proxy)?;
             Some((key.clone(), self.marks.get(key).map_or(total.clone(), |[older, _]| delta(&total, older))))
         };
         self.pairs.values().flatten().filter_map(tally).collect()
     }
-
-    fn track_generations(&mut self, fleet: &Fleet, app: &AppName) {
-        let record = fleet.apps.get(app);
-        let current: Vec<GenerationId> =
-            record.into_iter().flat_map(|record| record.serving.into_iter().chain([record.wanted])).collect();
-        retain_for_apps(&mut self.first_seen, &[app.clone()].into(), |key, _| current.contains(&key.1));
-        retain_for_apps(&mut self.marks, &[app.clone()].into(), |key, _| current.contains(&key.1));
-        for generation in current {
-            self.first_seen.entry((app.clone(), generation)).or_insert_with(Instant::now);
-        }
-    }
-
-    /// Updates and returns the load baselines that rollouts compare against. An app's baseline is its load on this node
-    /// before the new config generation received its current percentage of the traffic.
-    fn update_baselines(
-        &mut self,
-        me: NodeId,
-        meter: &LoadMeter,
-        proxy: &Proxy,
-    ) -> BTreeMap<GenerationKey, Baseline> {
-        let mut updated = BTreeMap::new();
-        for [from, to] in self.pairs.values() {
-            let share = self.fleet.traffic(me, &to.0).map_or(0, |traffic| traffic.share_of(to.1));
-            let cached = self.baselines.get(to).copied().filter(|(of, _)| *of == share && share > 0);
-            let (_, baseline) = cached.unwrap_or_else(|| {
-                let served = self.first_seen.get(from).map_or(Duration::ZERO, Instant::elapsed);
-                let rejected =
-                    proxy.generation_stats(from.0.as_str(), from.1.0).map_or(0, |tally| tally.rejected);
-                (share, Baseline { rejected: per_minute(rejected, served), ..meter.baseline(&to.0) })
-            });
-            updated.insert(to.clone(), (share, baseline));
-        }
-        self.baselines = updated;
-        self.baselines.iter().map(|(key, (_, baseline))| (key.clone(), *baseline)).collect()
-    }
-}
-
-fn compared_generations(fleet: &Fleet, app: &AppName) -> Option<[GenerationKey; 2]> {
-    let (to, rollout) = fleet.newest_rollout(app)?;
-    let from = rollout.from.filter(|_| rollout.state == RolloutState::Progressing)?;
-    let bakes = fleet.generation(app, to).is_ok_and(|to| !to.spec.rollout.min_healthy.is_zero());
-    bakes.then(|| [(app.clone(), from), (app.clone(), to)])
 }
 
 /// Queries the other members if Raft has no leader, because a node that no entries reach must still learn that it is behind.

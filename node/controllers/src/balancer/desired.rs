@@ -246,8 +246,8 @@ pub(super) fn compute<'a>(
 /// Returns the names of the ports that take no PROXY header in one of the two versions of a running rollout. Any node
 /// may switch to that version before a balancer could follow.
 fn plain_during_rollout(fleet: &Fleet, app: &AppName) -> Vec<String> {
-    let running = fleet.newest_rollout(app).filter(|(_, rollout)| !rollout.state.is_finished());
-    let generations = running.into_iter().flat_map(|(to, rollout)| rollout.from.into_iter().chain([to]));
+    let running = fleet.unfinished_rollouts(app);
+    let generations = running.flat_map(|(to, rollout)| rollout.from.into_iter().chain([to]));
     let records = generations.filter_map(|generation| fleet.generation(app, generation).ok());
     records.flat_map(|record| names::without_proxy_header(&record.spec)).collect()
 }

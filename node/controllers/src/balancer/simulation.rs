@@ -205,7 +205,7 @@ impl Simulation {
     }
 
     fn abort(&mut self, name: &AppName) {
-        if abort_obstacle(&self.log.fleet, &self.observed(), name, false).is_none() {
+        if abort_obstacle(&self.log.fleet, &self.observed(), name).is_none() {
             self.apply(Change::Steer { app: name.clone(), if_version: None, steer: RolloutAction::Abort });
         }
     }
@@ -452,7 +452,6 @@ impl Simulation {
                 rotation: process.local.rotation(&running, process.has_clients.then_some(Duration::ZERO)),
                 extensions: Arc::default(),
                 stats: process.stats.clone(),
-                baselines: BTreeMap::new(),
                 generations: GenerationReports::Full(running.generations),
             };
             if !report.rotation.impaired.outdated.is_empty() {

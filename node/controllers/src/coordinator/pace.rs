@@ -1,7 +1,9 @@
 //! Decides how fast a rollout proceeds: how many nodes it updates at once, and whether it skips canary steps,
 //! observation periods (bake times) and manual promotion. Performs no I/O.
 
-use flotilla_raft_store::{AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction};
+use flotilla_raft_store::{
+    AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, RolloutState,
+};
 use flotilla_spec::{AppName, MaxParallel};
 
 /// Percentage of a rollout's nodes that are updated in each batch after the first, for `max_parallel = "auto"`.
@@ -19,26 +21,54 @@ pub fn wave_size(parallelism: MaxParallel, nodes: usize, done: usize) -> usize {
     size.max(1)
 }
 
-/// Whether the rollout to `generation` returns to an earlier version: an operator requested a rollback, or applied the
+/// Whether the rollout to `generation` returns to an earlier version: a user has requested a rollback, or applied the
 /// spec of the stable version again.
 pub fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
-    let mut history = fleet.apps.get(app).into_iter().flat_map(|app| app.history.iter().rev());
-    let entry = history.find(|entry| entry.generation == generation);
-    let is_requested = entry.is_some_and(|entry| match entry.cause {
-        Cause::Applied => false,
-        Cause::RolledBackTo { .. } => true,
-    });
     let digest = |generation| fleet.generation(app, generation).ok().map(|record| record.digest);
     let from = fleet.rollouts.get(&(app.clone(), generation)).and_then(|rollout| rollout.from);
-    is_requested || from.is_some_and(|from| digest(from) == digest(generation))
+    is_requested_rollback(fleet, app, generation)
+        || from.is_some_and(|from| digest(from) == digest(generation))
 }
 
-/// Whether the rollout to `generation` waits only for readiness, and skips canary traffic percentages, observation
-/// periods and manual approval. This is the case for a rollback, and after an operator has requested that those steps
-/// be skipped (a full promotion).
+pub(super) fn is_requested_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let mut history = fleet.apps.get(app).into_iter().flat_map(|app| app.history.iter().rev());
+    history.find(|entry| entry.generation == generation).is_some_and(|entry| match entry.cause {
+        Cause::Applied => false,
+        Cause::RolledBackTo { .. } => true,
+    })
+}
+
+/// Whether the rollout to `generation` waits for nothing but readiness: it has no turn, no waves, no bake and needs no
+/// promotion. That is a rollback, or a full promotion, as by `--now`.
 pub fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let rollout = fleet.rollouts.get(&(app.clone(), generation));
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
+}
+
+/// Returns the settings of a rollout that has a stable version to protect, and is not expedited.
+fn careful_policy<'a>(
+    fleet: &'a Fleet,
+    app: &AppName,
+    generation: GenerationId,
+) -> Option<&'a flotilla_spec::Rollout> {
+    fleet.rollouts.get(&(app.clone(), generation))?.from.filter(|_| !is_expedited(fleet, app, generation))?;
+    Some(&fleet.generation(app, generation).ok()?.spec.rollout)
+}
+
+pub(super) fn is_gated(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    careful_policy(fleet, app, generation).is_some_and(|policy| !policy.bake().is_zero())
+}
+
+pub(crate) fn needs_promotion(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    careful_policy(fleet, app, generation).is_some_and(|policy| !policy.auto_promote)
+        && fleet.rollouts.get(&(app.clone(), generation)).is_some_and(|it| it.promotion < Promotion::Promoted)
+}
+
+/// Returns the stable generation and the candidate, while the gate compares them.
+pub(crate) fn gated_generations(fleet: &Fleet, app: &AppName) -> Option<[GenerationId; 2]> {
+    let (candidate, rollout) = fleet.candidate(app)?;
+    let is_running = rollout.state == RolloutState::Progressing && is_gated(fleet, app, candidate);
+    Some([rollout.from.filter(|_| is_running)?, candidate])
 }
 
 /// Returns the Raft command that makes the rollout of an app's new version skip its canary steps and observation

@@ -3,8 +3,8 @@
 //!
 //! The planner keeps no state of its own, so a new leader resumes where the previous one stopped, and a command with an
 //! unknown outcome needs no special handling: the next round sees whether it was applied. Planning is deterministic,
-//! and a command that is applied twice is rejected the second time. `progress` advances rollouts; `rollback` reverses
-//! them; `join` adds nodes to them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
+//! and a command that is applied twice is rejected the second time. `progress` and `waves` advance rollouts; `rollback`
+//! reverses them; `join` adds nodes to them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -15,11 +15,14 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    App, Assignment, Desired, Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp, Transition,
+    App, Assignment, Desired, Fleet, GenerationId, NodeId, Rollout, RolloutState, Step, Timestamp, Transition,
 };
 use flotilla_spec::AppName;
 
-use super::placement::{BalancedNodes, LivenessSets, PortLoads};
+use super::{
+    pace,
+    placement::{BalancedNodes, LivenessSets, PortLoads},
+};
 use crate::{
     balancer::leaving::LeavingNode,
     cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
@@ -27,12 +30,13 @@ use crate::{
 
 mod cleanup;
 mod drain;
-pub(super) mod gate;
+mod gate;
 pub(crate) mod handover;
 mod join;
 mod progress;
 mod rollback;
 mod waiting;
+mod waves;
 
 pub use drain::stranded_apps;
 pub use rollback::abort_obstacle;
@@ -138,8 +142,7 @@ struct ShiftBudget(usize);
 impl ShiftBudget {
     fn new<'a>(fleet: &Fleet, names: impl IntoIterator<Item = &'a AppName>) -> Self {
         let is_shifting = |app: &&AppName| {
-            let newest = fleet.newest_rollout(app);
-            newest.is_some_and(|(_, rollout)| {
+            fleet.unfinished_rollouts(app).any(|(_, rollout)| {
                 rollout.state == RolloutState::Progressing
                     && rollout.steps.values().any(|step| matches!(step, Step::Shifting { .. }))
             })
@@ -155,15 +158,10 @@ impl ShiftBudget {
 }
 
 fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
-    let newest = view.fleet.newest_rollout(view.name);
-    let state = newest.map(|(_, rollout)| rollout.state);
-    let joins =
-        newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
+    let turn = take_turn(view, plan);
+    let joins = turn.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
     joins.iter().for_each(|join| join.add_to(view, plan));
-    let planned = plan.commands.len();
-    rollback::withdraw_superseded(view, plan);
-    // The next step depends on what the nodes are left with.
-    if let Some((generation, rollout)) = newest.filter(|_| plan.commands.len() == planned) {
+    if let Some((generation, rollout)) = turn {
         match rollout.state {
             RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
             RolloutState::RollingBack => rollback::progress(view, generation, rollout, plan),
@@ -177,7 +175,34 @@ fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
     cleanup::retire(view, &joins, plan);
     cleanup::reallocate_ports(view, plan);
     if !view.app.deleted {
-        cleanup::reconcile_placement(view, state.is_none_or(RolloutState::is_finished), plan);
+        cleanup::reconcile_placement(view, view.fleet.candidate(view.name).is_none(), plan);
+    }
+}
+
+/// Returns the rollout to plan. A version that goes ahead of the candidate ends it with its first shift.
+fn take_turn<'a>(view: &AppView<'a>, plan: &mut Plan) -> Option<(GenerationId, &'a Arc<Rollout>)> {
+    let AppView { fleet, observed, name, .. } = *view;
+    let (candidate @ (generation, rollout), newest @ (next, waiting)) =
+        fleet.candidate(name).zip(fleet.newest_rollout(name))?;
+    if next == generation || waiting.state != RolloutState::Progressing {
+        return Some(candidate);
+    }
+    if pace::is_expedited(fleet, name, next) {
+        return Some(newest);
+    }
+    match rollout.waits_for_a_person().then(|| rollback::is_stable_dead(fleet, observed, name)).flatten() {
+        // The candidate's clients have nothing to return to.
+        Some(true) => Some(newest),
+        Some(false) => {
+            plan.commands.push(Transition::Replace { app: name.clone(), generation });
+            None
+        }
+        None => {
+            let reason = WaitReason::Queued { behind: generation };
+            plan.waiting
+                .extend(waiting.steps.keys().map(|node| view.wait_status(next, *node, reason.clone())));
+            Some(candidate)
+        }
     }
 }
 
@@ -256,14 +281,7 @@ impl<'a> AppView<'a> {
     /// time, on how far a node has applied the Raft log, or on other apps.
     fn is_active(&self) -> bool {
         let is_rolling_out =
-            self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {
-                RolloutState::Progressing | RolloutState::RollingBack => true,
-                RolloutState::Paused
-                | RolloutState::RolledBack
-                | RolloutState::Completed
-                | RolloutState::Failed
-                | RolloutState::Superseded => false,
-            });
+            self.fleet.unfinished_rollouts(self.name).any(|(_, it)| it.state != RolloutState::Paused);
         let is_pending = |entry: &DesiredState<'_>| match entry.assignment.desired {
             Desired::Drain | Desired::Remove => true,
             Desired::Prepare | Desired::Serve => {

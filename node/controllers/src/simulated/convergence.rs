@@ -1,6 +1,6 @@
 //! The invariants that a simulation checks once all injected faults have ended and the cluster has converged.
 
-use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutState};
+use flotilla_raft_store::{Fleet, GenerationState, NodeId, RolloutState};
 use flotilla_spec::AppName;
 
 use super::fake_proxy::FakeProxy;
@@ -10,12 +10,8 @@ use crate::coordinator::pace;
 /// in this way.
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
-    let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
-    let needs_promotion = !policy.auto_promote
-        && rollout.promotion == Promotion::AsSpecified
-        && !pace::is_expedited(fleet, name, generation);
     let is_blocked = match rollout.state {
-        RolloutState::Progressing => needs_promotion,
+        RolloutState::Progressing => pace::needs_promotion(fleet, name, generation),
         RolloutState::Paused => true,
         RolloutState::RollingBack
         | RolloutState::RolledBack

@@ -25,6 +25,10 @@ pub(crate) struct FakeProxy {
     pub(crate) stats: BTreeMap<GenerationKey, GenerationStats>,
     /// Whether the upstream targets of the simulated proxy pass their health checks.
     pub(crate) targets_healthy: bool,
+    /// Whether generations that have no traffic yet cannot reach their targets, although those that serve can.
+    pub(crate) new_targets_fail: bool,
+    /// The share of requests that fail in every generation.
+    pub(crate) error_percent: u64,
     /// Whether the simulated proxy fails to bind ports, as if another process held them.
     pub(crate) bind_fails: bool,
 }
@@ -37,6 +41,8 @@ impl Default for FakeProxy {
             rejected: BTreeSet::new(),
             stats: BTreeMap::new(),
             targets_healthy: true,
+            new_targets_fail: false,
+            error_percent: 0,
             bind_fails: false,
         }
     }
@@ -46,8 +52,8 @@ impl FakeProxy {
     /// Simulates a restart of the fake proxy's process. Injected faults remain in effect.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn restart(&mut self) {
-        *self =
-            Self { targets_healthy: self.targets_healthy, bind_fails: self.bind_fails, ..Self::default() };
+        let Self { targets_healthy, new_targets_fail, error_percent, bind_fails, .. } = *self;
+        *self = Self { targets_healthy, new_targets_fail, error_percent, bind_fails, ..Self::default() };
     }
 
     pub(crate) fn sessions(&self) -> u64 {
@@ -77,6 +83,14 @@ impl FakeProxy {
                 break;
             }
             for action in actions {
+                if let Action::Serve { key } | Action::Share { key, .. } = &action
+                    && self.serving_generation(&key.0).is_some_and(|served| served < key.1)
+                {
+                    assert!(
+                        reports[key].is_healthy(),
+                        "{key:?} gets traffic on node {id} before it is ready"
+                    );
+                }
                 if !self.rejected.contains(action.key()) {
                     self.execute(action, pins);
                 }
@@ -85,6 +99,9 @@ impl FakeProxy {
         self.running.retain(|key, state| state.0 != Phase::Removing || self.pins.get(key) != Some(&0));
         self.pins.values_mut().for_each(|pins| *pins = pins.saturating_sub(1));
         for name in served {
+            let with_traffic =
+                self.running.iter().filter(|(key, state)| key.0 == name && state.0 == Phase::Serving);
+            assert!(with_traffic.count() <= 2, "more than two versions of {name} get traffic on node {id}");
             if fleet.newest_serving_generation(id, &name).is_some() {
                 assert!(self.serving_generation(&name).is_some(), "node {id} stopped serving {name}");
             }
@@ -135,17 +152,25 @@ impl FakeProxy {
             let count = requests * u64::from(*percent) / 100;
             let stats = self.stats.entry(key.clone()).or_default();
             stats.requests += count;
-            stats.errors += if key.1.0.is_multiple_of(4) { count / 3 } else { 0 };
+            stats.errors +=
+                count * self.error_percent / 100 + if key.1.0.is_multiple_of(4) { count / 3 } else { 0 };
         }
     }
 
     pub(crate) fn reports(&self, fleet: &Fleet) -> Generations {
         let running = self.running.iter().map(|(key, (phase, percent))| {
             let missing = || crate::testing::obstacle("0 of 1 targets are healthy");
+            let stable = fleet.apps.get(&key.0).and_then(|app| app.serving);
+            let mut older = self.running.iter().filter(|(other, _)| other.0 == key.0 && other.1 < key.1);
+            let has_predecessor = older.any(|(other, state)| state.1 > 0 || Some(other.1) == stable);
+            let is_ready = match self.targets_healthy {
+                true => !self.new_targets_fail || *percent > 0 || Some(key.1) == stable,
+                false => has_predecessor,
+            };
             let (readiness, obstacle) = match phase {
-                Phase::Prepared if self.targets_healthy => (Readiness::Ready, None),
+                Phase::Prepared if is_ready => (Readiness::Ready, None),
                 Phase::Prepared => (Readiness::Preparing, missing()),
-                Phase::Serving if self.targets_healthy => (Readiness::Serving, None),
+                Phase::Serving if is_ready => (Readiness::Serving, None),
                 Phase::Serving => (Readiness::Serving, missing()),
                 Phase::Draining | Phase::Removing => (Readiness::Draining, None),
             };

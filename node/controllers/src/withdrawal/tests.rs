@@ -35,22 +35,16 @@ fn drain() -> Change {
 }
 
 #[test]
-fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
+fn a_newer_generation_takes_over_when_it_is_ready_and_an_older_one_when_it_has_started() {
     // The state of the serving generation's target, that of its successor's, whether the successor is ready, and
     // whether it must wait if it is newer or older.
     for (serving, successor, is_ready, expected) in [
         ("up", "up", true, [false, false]),
         ("up", "up", false, [true, false]),
         ("up", "unchecked", false, [true, true]),
-        ("up", "down", false, [true, true]),
-        ("up", "drained", false, [true, true]),
-        ("up", "drained", true, [true, true]),
-        ("up", "drained-address", false, [true, true]),
-        ("up", "up access:forward:down", true, [true, true]),
-        ("up access:jwks:down", "up access:jwks:down", true, [false, false]),
-        ("unchecked", "down", false, [true, true]),
-        ("down", "up", false, [false, false]),
-        ("down", "down", false, [false, false]),
+        ("up", "down", false, [true, false]),
+        ("down", "up", false, [true, false]),
+        ("down", "down", true, [false, false]),
     ] {
         let mut scenario = Scenario::default();
         let old = scenario.apply("web", "80", "", &NODES);

@@ -47,8 +47,24 @@ pub fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStat
         rejected: now.rejected.saturating_sub(earlier.rejected),
         latency,
         cache_hits: now.cache_hits.saturating_sub(earlier.cache_hits),
-        ..GenerationStats::default()
+        abandoned: now.abandoned.saturating_sub(earlier.abandoned),
+        accepted: now.accepted.saturating_sub(earlier.accepted),
+        unanswered: now.unanswered,
+        cache_lookups: 0,
     }
+}
+
+pub fn add(sum: &mut GenerationStats, more: &GenerationStats) {
+    sum.requests += more.requests;
+    sum.errors += more.errors;
+    sum.unreached += more.unreached;
+    sum.resets += more.resets;
+    sum.abandoned += more.abandoned;
+    sum.unanswered += more.unanswered;
+    sum.accepted += more.accepted;
+    sum.rejected += more.rejected;
+    sum.cache_hits += more.cache_hits;
+    sum.latency.iter_mut().zip(more.latency).for_each(|(sum, more)| *sum += more);
 }
 
 /// The observed state of the cluster: the status reports that the leader has received from the nodes, and the last
@@ -70,61 +86,23 @@ pub struct ObservedState {
     pub absent_before: Arc<BTreeMap<NodeId, Duration>>,
     /// The members that joined less than `lost_after` ago. Their first report may still be on its way.
     pub newcomers: BTreeSet<NodeId>,
-    /// For each app and node, the traffic statistics of the old and the new configuration version, counted since the
-    /// rollout began to monitor the new version on that node.
-    pub windows: BTreeMap<(AppName, NodeId), BakeWindow>,
+    /// The measurements of each running gate.
+    pub windows: BTreeMap<AppName, BakeWindow>,
     /// The last observed state of the external load balancers.
     pub balancers: Arc<Vec<ObservedBalancer>>,
 }
 
-/// The traffic statistics that a rollout compares to decide whether a new config generation is healthy: those of the
-/// new generation on one node, and those of the old generation on all nodes, over the same observation period.
+/// The traffic that the gate compares in the current step of a rollout.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BakeWindow {
-    /// How long this leader has observed a node's traffic since the rollout last changed the new config generation's
-    /// share of that node's traffic.
+    /// How long this leader has measured the step.
     pub age: Duration,
-    pub new: GenerationStats,
-    pub old: GenerationStats,
-    /// Number of open requests of the new generation that have waited long for a response head.
-    pub new_unanswered: u64,
-    pub old_unanswered: u64,
-    /// The connections that the new generation has accepted, if it changes the settings of a port.
-    pub new_accepted: Option<u64>,
-    /// Number of requests that the app has received on the node being monitored during a rollout, summed over the old
-    /// and the new config generation.
-    pub node_requests: u64,
-    pub baseline: Baseline,
-    /// Whether the app's traffic has also stopped on the nodes that a rollout has not updated yet. If so, a lack of
-    /// requests on the updated node is not attributed to the new config generation.
-    pub others_silent: bool,
-}
-
-/// An app's load per minute on a node, measured before a rollout last moved more of that node's traffic to the new
-/// config generation. The load after that step is compared with this baseline.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Baseline {
-    pub requests: u64,
-    /// The app's lowest request rate shortly before a rollout last shifted traffic to the new config generation, in
-    /// requests per minute; 0 if traffic is bursty.
-    pub min_rate: u64,
-    /// The app's rate of client connections that were rejected before a request or session began, per minute, measured
-    /// before a rollout last shifted traffic to the new config generation. The rollout compares the new generation's
-    /// rate with this baseline.
-    pub rejected: u64,
-}
-
-impl Baseline {
-    /// Returns the number of events expected in `time` at a rate of `per_minute`.
-    pub fn expected_count(per_minute: u64, time: Duration) -> u64 {
-        let count = u128::from(per_minute) * time.as_millis() / 60_000;
-        u64::try_from(count).unwrap_or(u64::MAX)
-    }
-}
-
-/// Whether an app's traffic has practically stopped: the measured amount `actual` is below 5% of the amount `expected`.
-pub fn is_silence(actual: u64, expected: u64) -> bool {
-    actual * 20 < expected
+    /// Of the candidate, on all nodes.
+    pub candidate: GenerationStats,
+    /// Of the stable version over the same time, where it still has traffic.
+    pub concurrent: GenerationStats,
+    /// The last few hundred requests that the stable version had before, on each node of the candidate.
+    pub recent: GenerationStats,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -249,9 +227,6 @@ pub struct ObservedNode {
     pub generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.
     pub stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    /// Each app's traffic load on the node before its rollout began, as a baseline for comparison, keyed by the app and
-    /// the config generation being rolled out.
-    pub baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
 /// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
@@ -306,10 +281,6 @@ pub struct NodeLoad {
     pub expiring: Vec<ExpiringCertificate>,
     /// Faults that need a person, such as a file that fails to reload.
     pub concerns: Vec<String>,
-    /// Number of open requests that have waited long for a response head, of the generations that a rollout compares.
-    pub unanswered: BTreeMap<GenerationKey, u64>,
-    /// The connections that the same generations have accepted.
-    pub accepted: BTreeMap<GenerationKey, u64>,
     /// See [`flotilla_proxy::Proxy::failover_choices`].
     pub failover_choices: Vec<u64>,
     pub old_processes: Vec<flotilla_api::v1::OldProcess>,

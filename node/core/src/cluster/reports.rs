@@ -17,9 +17,7 @@ use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    cluster::observed::{
-        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Rotation,
-    },
+    cluster::observed::{GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Rotation},
     raft::{
         disk::DiskStatus,
         liveness::{Heartbeat, Liveness, STUCK_AFTER},
@@ -51,7 +49,6 @@ pub struct Report {
     /// sources. App specs can use them on that node, but not necessarily on others; see `agent::extensions`.
     pub extensions: Arc<BTreeSet<String>>,
     pub stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    pub baselines: BTreeMap<(AppName, GenerationId), Baseline>,
     pub generations: GenerationReports,
 }
 
@@ -245,7 +242,6 @@ impl Reports {
             rotation: received.report.rotation.clone(),
             extensions: received.report.extensions.clone(),
             stats: BTreeMap::new(),
-            baselines: BTreeMap::new(),
             ..received.report
         };
         Some((received.at.elapsed(), report))
@@ -303,7 +299,6 @@ impl Reports {
                 connections: received.report.connections,
                 load: received.report.load.clone(),
                 stats: received.report.stats.clone(),
-                baselines: received.report.baselines.clone(),
                 generations: received.generations.clone(),
                 stopping: received.report.stopping,
                 rotation: received.report.rotation.clone(),
@@ -398,7 +393,6 @@ mod tests {
             rotation: Rotation::default(),
             extensions: Arc::default(),
             stats,
-            baselines: BTreeMap::new(),
             generations,
         }
     }

@@ -34,8 +34,14 @@ pub struct GenerationStats {
     /// Number of TCP sessions for which no upstream target could be reached.
     pub unreached: u64,
     /// Number of TCP sessions that the upstream target reset, plus truncated responses, for one config generation.
-    /// A reset by a client counts only if it had waited for a response head for at least a second.
     pub resets: u64,
+    /// Number of requests whose client left after a second or more without a response head.
+    pub abandoned: u64,
+    /// Number of open requests that have had no response head for [`Self::UNANSWERED_AFTER`]. Unlike the others, it also
+    /// decreases.
+    pub unanswered: u64,
+    /// Number of connections that have begun their first request or their session.
+    pub accepted: u64,
     /// Number of connections rejected before a request or session began: by the app's access lists or limits, for lack
     /// of a PROXY header, or because the client's first bytes were malformed.
     pub rejected: u64,
@@ -80,6 +86,7 @@ struct Counters {
     errors: AtomicU64,
     no_target: AtomicU64,
     resets: AtomicU64,
+    abandoned: AtomicU64,
     rejected: AtomicU64,
     /// Connections that have begun their first request or their session.
     accepted: AtomicU64,
@@ -110,7 +117,7 @@ impl SharedStats {
 
     /// Returns the stats with one bucket bound moved to the latency limit.
     pub(crate) fn sum_with_limit(&self) -> GenerationStats {
-        let mut sum = self.sum();
+        let mut sum = GenerationStats { unanswered: self.unanswered(Instant::now()), ..self.sum() };
         for (bucket, count) in self.across_limit.iter().enumerate() {
             let count = count.load(Relaxed).min(sum.latency[bucket]);
             sum.latency[bucket] -= count;
@@ -132,10 +139,6 @@ impl SharedStats {
         self.forwarded.iter().map(of_worker).sum()
     }
 
-    pub(crate) fn accepted(&self) -> u64 {
-        self.forwarded.iter().map(|counters| counters.accepted.load(Relaxed)).sum()
-    }
-
     fn second(&self, at: Instant) -> u32 {
         u32::try_from(at.duration_since(self.created).as_secs()).unwrap_or(u32::MAX)
     }
@@ -153,6 +156,8 @@ impl SharedStats {
             sum.errors += counters.errors.load(Relaxed);
             sum.unreached += counters.no_target.load(Relaxed);
             sum.resets += counters.resets.load(Relaxed);
+            sum.abandoned += counters.abandoned.load(Relaxed);
+            sum.accepted += counters.accepted.load(Relaxed);
             sum.rejected += counters.rejected.load(Relaxed);
             for (sum, bucket) in sum.latency.iter_mut().zip(&counters.latency) {
                 *sum += bucket.load(Relaxed);
@@ -186,7 +191,7 @@ impl LocalStats {
         if status >= 500 {
             increment(&counters.errors);
         } else if status == 499 && elapsed >= CLIENT_TIMEOUT_MIN {
-            increment(&counters.resets);
+            increment(&counters.abandoned);
         }
         self.record_latency(counters, elapsed);
     }

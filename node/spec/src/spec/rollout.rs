@@ -23,17 +23,17 @@ pub struct Rollout {
     /// They increase to 100, and apply to the canary nodes, or to every node if there are none.
     #[setting(default = vec![100])]
     pub steps: Vec<u8>,
-    /// How long a node must stay ready before the next step.
+    /// How long each wave bakes; if unset, only the first does, and each of the `steps`.
     ///
-    /// It is also the window of `abort_on`, which zero therefore turns off. A first version does not wait.
-    #[setting(default = secs(10), range = OFF..=days(30))]
-    pub min_healthy: Duration,
-    /// Targets that must pass their checks on a node.
-    #[setting(default = 1)]
-    pub min_healthy_targets: u32,
-    /// Maximum time for a node to become ready.
-    #[setting(default = secs(300), range = millis(1)..=days(30))]
-    pub healthy_deadline: Duration,
+    /// Zero also turns `abort_on` off. A first version does not bake.
+    #[setting(range = OFF..=days(30), shown_default = r#""10s""#)]
+    pub min_healthy: Option<Duration>,
+    /// Targets that must pass their checks on a node, even if they fail in the served version too; 0 = do not wait for any.
+    #[setting(example = "2")]
+    pub min_healthy_targets: Option<u32>,
+    /// Maximum time for a node to become ready; if unset, a first version has none.
+    #[setting(range = millis(1)..=days(30), shown_default = r#""5m""#)]
+    pub healthy_deadline: Option<Duration>,
     /// Maximum time without progress.
     #[setting(default = secs(600), range = millis(1)..=days(30))]
     pub progress_deadline: Duration,
@@ -84,9 +84,7 @@ pub enum RolloutStrategy {
 /// period. Problems that affect both generations do not count.
 #[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct AbortOn {
-    /// Additional errors, in percent; 0 = off.
-    ///
-    /// Errors are 5xx responses, connections that found no target, and reset sessions.
+    /// Percentage points by which more requests may fail or hang; 0 = off.
     #[setting(default = 5, range = 0..=100)]
     pub error_percent: u32,
     /// Limit for the 99th percentile of the response time; 0s = off.
@@ -94,14 +92,22 @@ pub struct AbortOn {
     /// It applies only if the old generation is faster.
     #[setting(range = OFF..=days(30))]
     pub p99: Duration,
-    /// Minimum number of requests before the thresholds apply.
-    ///
-    /// With fewer, but not with none, `min_healthy` is extended to at most three times its length.
-    #[setting(default = 100, range = 1..=1_000_000)]
-    pub min_requests: u32,
+    /// Extends a bake that has had some requests, but fewer, to at most three times its length.
+    #[setting(range = 1..=1_000_000, example = "100")]
+    pub min_requests: Option<u32>,
 }
 
 impl Rollout {
+    /// Returns the length of a bake.
+    pub fn bake(&self) -> Duration {
+        self.min_healthy.unwrap_or(secs(10))
+    }
+
+    /// Returns the time that a node has to become ready.
+    pub fn deadline(&self) -> Duration {
+        self.healthy_deadline.unwrap_or(secs(300))
+    }
+
     /// Returns the number of canary nodes, which switch to the new generation before all others.
     pub fn canaries(&self) -> u32 {
         match self.strategy {

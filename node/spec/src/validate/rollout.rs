@@ -13,7 +13,7 @@ use crate::{
 const MAX_STEPS: usize = 100;
 
 pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Findings) {
-    let Rollout { min_healthy, min_healthy_targets, progress_deadline, .. } = rollout;
+    let (min_healthy, progress_deadline) = (&rollout.bake(), &rollout.progress_deadline);
     max_parallel(rollout.max_parallel, findings);
     rollout.check_ranges("rollout", findings);
     rollout.abort_on.check_ranges("rollout.abort_on", findings);
@@ -27,7 +27,7 @@ pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Fi
         let path = if is_default { "rollout.min_healthy" } else { "rollout.progress_deadline" };
         findings.add(path, CONTRADICTION, message);
     }
-    let needed = usize::try_from(*min_healthy_targets).unwrap_or(usize::MAX);
+    let needed = usize::try_from(rollout.min_healthy_targets.unwrap_or(0)).unwrap_or(usize::MAX);
     if needed > target_count && target_count > 0 {
         let message = format!(
             "`min_healthy_targets` is {needed} but the app has {target_count} target{}: no rollout would finish",

@@ -394,9 +394,9 @@ fn placement() -> impl Strategy<Value = Placement> {
 
 fn rollout() -> impl Strategy<Value = Rollout> {
     use RolloutStrategy::{AllAtOnce, BlueGreen, Canary, Rolling};
-    let durations = (duration(), duration(), duration(), duration());
+    let durations = (option::of(duration()), option::of(duration()), duration(), duration());
     let strategy = prop_oneof![Just(Rolling), Just(Canary), Just(BlueGreen), Just(AllAtOnce)];
-    let abort_on = (any::<u32>(), duration(), any::<u32>());
+    let abort_on = (any::<u32>(), duration(), any::<Option<u32>>());
     let abort_on =
         abort_on.prop_map(|(error_percent, p99, min_requests)| AbortOn { error_percent, p99, min_requests });
     let parallel = prop_oneof![
@@ -404,7 +404,7 @@ fn rollout() -> impl Strategy<Value = Rollout> {
         any::<u32>().prop_map(MaxParallel::Nodes),
         any::<u8>().prop_map(MaxParallel::Percent)
     ];
-    let counts = (parallel, any::<u32>(), any::<u32>(), collection::vec(any::<u8>(), 0..4));
+    let counts = (parallel, any::<Option<u32>>(), any::<u32>(), collection::vec(any::<u8>(), 0..4));
     let rest = (strategy, any::<bool>(), any::<bool>(), abort_on);
     (counts, durations, rest).prop_map(|(counts, durations, rest)| {
         let (max_parallel, min_healthy_targets, canary, steps) = counts;

@@ -188,8 +188,9 @@ impl fleet_server::Fleet for Service {
         caller.check_app(&app)?;
         let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
         if action == RolloutAction::Abort
+            && !request.force
             && let Some(observed) = caller.control.reports.observed_if_leader()
-            && let Some(why) = abort_obstacle(&caller.fleet(), &observed, &app, request.force)
+            && let Some(why) = abort_obstacle(&caller.fleet(), &observed, &app)
         {
             return Err(rejected(&Rejection::CannotSteer { app, why }));
         }

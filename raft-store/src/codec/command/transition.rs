@@ -73,6 +73,13 @@ pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coor
         Transition::Pause { app, generation, reason } => {
             (Some(app), *generation, Wire::Pause(wire::Reason { reason: reason.clone() }))
         }
+        Transition::AwaitPromotion { app, generation } => {
+            (Some(app), *generation, Wire::AwaitPromotion(empty))
+        }
+        Transition::Adopt { app, generation, reason } => {
+            (Some(app), *generation, Wire::Adopt(wire::Reason { reason: reason.clone() }))
+        }
+        Transition::Replace { app, generation } => (Some(app), *generation, Wire::Replace(empty)),
         Transition::Assign { node, app, generation, desired } => {
             let desired = wire::Desired::from(*desired).into();
             (Some(app), *generation, Wire::Assign(wire::Assign { node: node.0, desired }))
@@ -109,6 +116,9 @@ pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition
             Transition::RolledBack { app: app?, generation, missing: why.reason }
         }
         wire::Transition::Pause(why) => Transition::Pause { app: app?, generation, reason: why.reason },
+        wire::Transition::AwaitPromotion(_) => Transition::AwaitPromotion { app: app?, generation },
+        wire::Transition::Adopt(why) => Transition::Adopt { app: app?, generation, reason: why.reason },
+        wire::Transition::Replace(_) => Transition::Replace { app: app?, generation },
         wire::Transition::Assign(assign) => {
             let node = NodeId(assign.node);
             Transition::Assign { node, app: app?, generation, desired: read_desired(assign.desired)? }

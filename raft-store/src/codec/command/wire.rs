@@ -543,7 +543,7 @@ pub(crate) struct Coordinate {
     pub(crate) app: String,
     #[prost(uint64, tag = "3")]
     pub(crate) generation: u64,
-    #[prost(oneof = "Transition", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31")]
+    #[prost(oneof = "Transition", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31, 32, 33, 34")]
     pub(crate) transition: Option<Transition>,
 }
 
@@ -579,6 +579,12 @@ pub(crate) enum Transition {
     PlaceStable(Node),
     #[prost(message, tag = "31")]
     JoinRollout(Node),
+    #[prost(message, tag = "32")]
+    AwaitPromotion(Empty),
+    #[prost(message, tag = "33")]
+    Adopt(Reason),
+    #[prost(message, tag = "34")]
+    Replace(Empty),
 }
 
 #[derive(Clone, PartialEq, Message)]

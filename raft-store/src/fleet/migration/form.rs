@@ -142,7 +142,7 @@ fn of_domain(change: &DomainChange) -> Form {
     }
 }
 
-fn of_transition(transition: &Transition) -> Form {
+pub(super) fn of_transition(transition: &Transition) -> Form {
     match transition {
         Transition::Advance { .. }
         | Transition::Complete { .. }
@@ -159,5 +159,8 @@ fn of_transition(transition: &Transition) -> Form {
         | Transition::AdvanceDrain { .. }
         | Transition::RecordPresence { .. }
         | Transition::Scale { .. } => Form::Old,
+        Transition::AwaitPromotion { .. } | Transition::Adopt { .. } | Transition::Replace { .. } => {
+            Form::New("a step of a rollout")
+        }
     }
 }

@@ -26,6 +26,8 @@ pub(in crate::fleet) enum Rule {
     GrantedPortsLast,
     /// The state records who has written a team's secret or certificate.
     StoredWriters,
+    /// A new version waits behind a candidate that has traffic.
+    WaitingVersions,
 }
 
 impl Fleet {
@@ -40,7 +42,7 @@ impl Fleet {
                 | Rule::AutoscaleAfterFailure
                 | Rule::AuthTargetOverrides => self.supported_level() >= FormatLevel::V0_5,
                 Rule::GrantedPortsLast => self.has_level(FormatLevel::V0_5),
-                Rule::StoredWriters => false,
+                Rule::StoredWriters | Rule::WaitingVersions => false,
             }
     }
 

@@ -285,7 +285,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     let steps = vec((arbitrary_node(), arbitrary_step()), 0..4);
     let about =
         (arbitrary_app(), arbitrary_generation(), arbitrary_node(), ".{0,5}", arbitrary_desired(), steps);
-    (0..16_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
+    (0..19_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
         0 => Transition::Advance { app, generation, steps, why: reason },
         1 => Transition::Complete { app, generation },
         2 | 11 | 12 => Transition::RollBack { app, generation, reason },
@@ -296,6 +296,9 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
         7 => Transition::Place { app, generation, node },
         14 => Transition::PlaceStable { app, generation, node },
         15 => Transition::JoinRollout { app, generation, node },
+        16 => Transition::AwaitPromotion { app, generation },
+        17 => Transition::Adopt { app, generation, reason },
+        18 => Transition::Replace { app, generation },
         8 => Transition::ChoosePorts { node, app, generation, taken: vec![20_000, 20_002] },
         9 => {
             let phases = [DrainPhase::Quiet, DrainPhase::Draining, DrainPhase::Empty, DrainPhase::Cut];
@@ -540,6 +543,15 @@ fn adapt_transition(fleet: &Fleet, transition: &Transition, second: usize, third
         }
         (Transition::Pause { reason, .. }, Some((app, generation)), _, _) if third.is_multiple_of(4) => {
             Transition::Pause { app, generation, reason }
+        }
+        (Transition::AwaitPromotion { .. }, Some((app, generation)), _, _) => {
+            Transition::AwaitPromotion { app, generation }
+        }
+        (Transition::Adopt { reason, .. }, Some((app, generation)), _, _) => {
+            Transition::Adopt { app, generation, reason }
+        }
+        (Transition::Replace { .. }, Some((app, generation)), _, _) => {
+            Transition::Replace { app, generation }
         }
         (Transition::Place { node, .. }, _, Some((app, generation)), _) => {
             Transition::Place { app, generation, node }

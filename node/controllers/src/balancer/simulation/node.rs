@@ -331,9 +331,11 @@ impl Process {
             probes: Vec::from_iter(probe),
             compiled: Some(CompiledDigests { spec: record.digest, proxy: [0; 32] }),
             app: fleet.apps.get(&key.0).map(AsRef::as_ref),
-            replaced: older
-                .as_ref()
-                .map(|(spec, status)| ReplacedGeneration { spec, targets: &status.targets }),
+            replaced: older.as_ref().map(|(spec, status)| ReplacedGeneration {
+                spec,
+                targets: &status.targets,
+                probes: &[],
+            }),
             ..ReportInputs::default()
         };
         let mut report = plan::report(record, None, Some(&status_of(key)), inputs);

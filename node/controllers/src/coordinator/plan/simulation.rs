@@ -13,12 +13,11 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Desired, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step,
-    Transition,
+    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
 };
 use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
-use super::{Plan, WaitReason, WaitStatus, plan, plan_apps};
+use super::{Plan, plan, plan_apps, rollback::is_stable_dead};
 use crate::{
     cluster::observed::{ObservedNode, ObservedState, Readiness},
     coordinator::{dirty_set::DirtySet, pace, placement, traffic_window::BakeWindows},
@@ -117,6 +116,8 @@ struct Simulation {
     verbose: bool,
     /// Each node serves fewer requests than this in a step.
     requests_max: u64,
+    /// The share of requests that fail in every version.
+    error_percent: u64,
     /// The kinds of state transitions that the rollout planner has produced in this simulation run.
     transition_kinds: BTreeSet<&'static str>,
 }
@@ -141,6 +142,7 @@ impl Simulation {
             incremental_windows: BakeWindows::default(),
             verbose,
             requests_max: 400,
+            error_percent: 0,
             transition_kinds: BTreeSet::new(),
         }
     }
@@ -178,8 +180,17 @@ impl Simulation {
             13..18 => self.update_node(id, "starts", |node| node.up = true),
             18..20 => self.update_node(id, "is partitioned", |node| node.partitioned = true),
             20..23 => self.update_node(id, "is reachable again", |node| node.partitioned = false),
-            23..25 => self.update_node(id, "has bad targets", |node| node.proxy.targets_healthy = false),
-            25..28 => self.update_node(id, "has good targets", |node| node.proxy.targets_healthy = true),
+            23 => self.update_node(id, "cannot reach new targets", |node| node.proxy.new_targets_fail = true),
+            24 => {
+                // An outage of the targets, seen by one node or by all.
+                let is_total = self.random.chance(50);
+                for id in ids.into_iter().filter(|other| is_total || *other == id) {
+                    self.update_node(id, "has bad targets", |node| node.proxy.targets_healthy = false);
+                }
+            }
+            25..28 => self.update_node(id, "has good targets", |node| {
+                (node.proxy.targets_healthy, node.proxy.new_targets_fail) = (true, false)
+            }),
             28 => self.update_node(id, "has port conflicts", |node| node.proxy.bind_fails = true),
             29..31 => self.update_node(id, "has no port conflicts", |node| node.proxy.bind_fails = false),
             31..33 => self.new_leader(id),
@@ -297,6 +308,7 @@ impl Simulation {
                 node.fleet = self.log.fleet.clone();
             }
             node.proxy.reconcile(&node.fleet, id, pins);
+            node.proxy.error_percent = self.error_percent;
             node.proxy.serve_clients(requests);
             if !node.partitioned && !loses_report {
                 self.receive_report(id);
@@ -305,7 +317,8 @@ impl Simulation {
         let observed = self.observed();
         let full_plan = plan(&self.log.fleet, &observed, self.log.now);
         self.check_incremental_plan(&observed, &full_plan);
-        check_gated(&self.log.fleet, &observed, &full_plan);
+        check_traffic(&self.log.fleet);
+        let planned_on = self.log.fleet.clone();
         let term = self.log.fleet.cluster.controller.term;
         for transition in full_plan.commands {
             if self.random.chance(fault_percent / 4) {
@@ -317,8 +330,8 @@ impl Simulation {
             let result = self.log.apply(Change::Coordinate { term, transition: transition.clone() });
             self.trace(|| format!("{transition:?} -> {result:?}"));
             self.transition_kinds.insert(kind(&transition));
-            check_replicas(&before, &self.log.fleet, &observed, &transition);
-            check_wave(&before, &self.log.fleet, &transition);
+            check_failure(&planned_on, &observed, &transition);
+            check_wave(&before, &self.log.fleet, &observed, &transition);
             check_share(&before, &transition);
             check_readiness(&before, &observed, &transition);
             check_completion(&before, &observed, &transition);
@@ -372,7 +385,8 @@ impl Simulation {
         self.trace(|| "all faults are healed".to_owned());
         for node in self.nodes.values_mut() {
             (node.up, node.partitioned) = (true, false);
-            (node.proxy.targets_healthy, node.proxy.bind_fails) = (true, false);
+            (node.proxy.targets_healthy, node.proxy.new_targets_fail, node.proxy.bind_fails) =
+                (true, false, false);
         }
         let members: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in members {
@@ -402,72 +416,28 @@ fn spec_of(fleet: &Fleet, name: &AppName) -> flotilla_spec::AppSpec {
     fleet.apps.get(name).map_or_else(|| spec(name.as_str(), "80", ""), |app| (*app.spec).clone())
 }
 
-/// Checks that shifting traffic on a node during a rollout leaves at least one healthy replica that is not being
-/// updated, unless only one node is live.
-fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
-    let Transition::Advance { app, generation, .. } = transition else { return };
-    let key = (app.clone(), *generation);
-    let shifting = |fleet: &Fleet| -> BTreeSet<NodeId> {
-        let steps = fleet.rollouts[&key].steps.iter();
-        steps.filter(|(_, step)| matches!(step, Step::Shifting { .. })).map(|(node, _)| *node).collect()
-    };
-    // A node whose share increases already serves both generations, so only its first share is a risk.
-    let had_share = |node: &NodeId| before.rollouts[&key].steps.get(node).and_then(Step::share).is_some();
-    let moved = shifting(before);
-    let moving: BTreeSet<NodeId> =
-        shifting(after).into_iter().filter(|node| moved.contains(node) || !had_share(node)).collect();
-    let live = |node: &NodeId| observed.live(*node);
-    let is_healthy = |node: &NodeId| {
-        let reports = live(node).into_iter().flat_map(|report| &report.generations);
-        let mut of_app = reports.filter(|((name, generation_id), _)| {
-            name == app && after.assignment(*node, name, *generation_id).is_some()
-        });
-        of_app.any(|(_, report)| report.readiness == Readiness::Serving && report.is_healthy())
-    };
-    let ready: BTreeSet<NodeId> = after.members.keys().copied().filter(is_healthy).collect();
-    let takes_some = moving.difference(&moved).any(|node| ready.contains(node));
-    let together = match after.generations[&key].spec.rollout.strategy {
-        RolloutStrategy::Rolling | RolloutStrategy::Canary => false,
-        RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => true,
-    };
-    if together || after.rollouts[&key].from.is_none() || !takes_some {
-        return;
-    }
-    // A node that is new to the app cannot take a partial share, so it cannot go first.
-    let is_partial = moving.iter().all(|node| after.rollouts[&key].steps[node].share() < Some(100));
-    let could_go_first = |node: &NodeId| {
-        !is_partial
-            || moving.contains(node)
-            || before
-                .assignments_of(*node, app)
-                .any(|(id, one)| id != *generation && one.desired == Desired::Serve)
-    };
-    let alone =
-        after.rollouts[&key].steps.keys().filter(|node| live(node).is_some() && could_go_first(node)).count()
-            == 1;
-    assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
-}
-
-/// Checks that a rollout is shifting traffic to or from the new config generation on no more nodes at once than its
-/// batch size allows.
-fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
+/// Checks that no more live nodes are in mid-shift than a wave has.
+fn check_wave(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
     let (rollout, policy) = (&after.rollouts[&key], &after.generations[&key].spec.rollout);
-    let in_waves = match policy.strategy {
-        RolloutStrategy::Rolling | RolloutStrategy::Canary => rollout.from.is_some(),
-        RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => false,
+    let in_waves = matches!(policy.strategy, RolloutStrategy::Rolling | RolloutStrategy::Canary)
+        && rollout.from.is_some()
+        && !pace::is_expedited(after, app, *generation)
+        && is_stable_dead(before, observed, app) != Some(true);
+    let is_unproven = |(node, step): &(&NodeId, &Step)| {
+        matches!(step, Step::Shifting { .. } | Step::Monitoring { .. }) && observed.live(**node).is_some()
     };
-    let unproven = |step: &&Step| matches!(step, Step::Shifting { .. } | Step::Monitoring { .. });
-    let count = rollout.steps.values().filter(unproven).count();
+    let count = rollout.steps.iter().filter(is_unproven).count();
     // A wave shrinks when nodes leave, so only one that has just grown is checked.
-    let has_grown = count > before.rollouts[&key].steps.values().filter(unproven).count();
+    let has_grown = count > before.rollouts[&key].steps.iter().filter(is_unproven).count();
     let done = rollout.steps.values().filter(|step| **step == Step::Done).count();
-    let wave = pace::wave_size(policy.max_parallel, rollout.steps.len(), done);
-    let limit = wave.max(policy.canaries() as usize);
-    let is_within_limit =
-        !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= limit;
-    assert!(is_within_limit, "{count} nodes in mid-shift exceed the wave size of {limit}: {rollout:?}");
+    let limit =
+        pace::wave_size(policy.max_parallel, rollout.steps.len(), done).max(policy.canaries() as usize);
+    assert!(
+        !in_waves || !has_grown || count <= limit,
+        "{count} nodes exceed the wave size of {limit}: {rollout:?}"
+    );
 }
 
 /// Checks an invariant of rollouts for apps with `replicas = "all"`: completing the rollout must not leave a healthy,
@@ -492,24 +462,54 @@ fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Trans
     }
 }
 
-/// Checks that a rollout neither begins to shift nor completes past a node that has recently reported a failed check.
+/// Checks that a node shifts only if the candidate is ready there, and the first one only if it is on all live nodes.
 fn check_readiness(before: &Fleet, observed: &ObservedState, transition: &Transition) {
-    let (Transition::Advance { app, generation, .. } | Transition::Complete { app, generation }) = transition
+    let Transition::Advance { app, generation, steps: moves, .. } = transition else { return };
+    let key = (app.clone(), *generation);
+    let rollout = &before.rollouts[&key];
+    let is_first_share =
+        |(node, step): &&(NodeId, Step)| step.share().is_some() && rollout.steps[node].share().is_none();
+    let mut nodes = Vec::from_iter(moves.iter().filter(is_first_share).map(|(node, _)| *node));
+    let is_first_wave = !nodes.is_empty() && rollout.steps.values().all(|step| step.share().is_none());
+    if is_first_wave && rollout.from.is_some() && !pace::is_expedited(before, app, *generation) {
+        nodes.extend(rollout.steps.keys().filter(|node| observed.live(**node).is_some()));
+    }
+    for node in nodes {
+        let report = observed.live(node).and_then(|report| report.generations.get(&key));
+        assert!(
+            report.is_some_and(|report| report.is_healthy()),
+            "{transition:?}, but node {node} is not ready"
+        );
+    }
+}
+
+/// Checks how a rollout fails: the gate only for a bad version, no deadline while it waits for a person, and without a
+/// return to a version that is dead.
+fn check_failure(before: &Fleet, observed: &ObservedState, transition: &Transition) {
+    let (Transition::RollBack { app, generation, reason }
+    | Transition::Pause { app, generation, reason }
+    | Transition::Adopt { app, generation, reason }) = transition
     else {
         return;
     };
     let key = (app.clone(), *generation);
-    let steps = &before.rollouts[&key].steps;
-    if let Transition::Advance { steps: moves, .. } = transition
-        && (steps.values().any(|step| step.share().is_some())
-            || moves.iter().all(|(_, step)| step.share().is_none()))
-    {
-        return;
-    }
-    for (node, _) in steps.iter().filter(|(_, step)| matches!(step, Step::Preparing { .. })) {
-        let last = observed.reports.get(node).filter(|last| last.age < REPORT_TIMEOUT * 5);
-        let report = last.and_then(|last| last.generations.get(&key));
-        assert!(report.is_none_or(|report| report.obstacle.is_none()), "{transition:?} skips node {node}");
+    assert!(!reason.contains("5xx") || generation.0.is_multiple_of(4), "{transition:?} for shared errors");
+    let is_overdue = reason.contains("after 20s") || reason.contains("no progress");
+    let has_failed_before =
+        before.rollouts[&key].steps.values().any(|step| matches!(step, Step::Failed { .. }));
+    assert!(
+        !is_overdue || has_failed_before || !before.rollouts[&key].waits_for_a_person(),
+        "{transition:?} while it waits"
+    );
+    let is_dead = is_stable_dead(before, observed, app) == Some(true);
+    let serves = |node: &NodeId| {
+        let report = observed.live(*node).and_then(|report| report.generations.get(&key));
+        before.has_traffic(app, *generation)
+            && report.is_some_and(|report| report.readiness == Readiness::Serving)
+    };
+    if !matches!(transition, Transition::Pause { .. }) {
+        let must_stay = is_dead && before.rollouts[&key].steps.keys().any(serves);
+        assert_eq!(matches!(transition, Transition::Adopt { .. }), must_stay, "{transition:?}");
     }
 }
 
@@ -529,30 +529,12 @@ fn check_share(before: &Fleet, transition: &Transition) {
     }
 }
 
-/// Checks that a generation that is not stable has traffic only under a running gate. The exceptions, which the status
-/// must name, are one that had no gate, and a node that is not known to have a working stable generation.
-fn check_gated(fleet: &Fleet, observed: &ObservedState, plan: &Plan) {
-    for (&node, assigned) in &fleet.assignments {
-        for key in assigned.keys() {
-            let (app, generation) = key.clone();
-            let record = &fleet.apps[&app];
-            let Some(stable) = record.serving else { continue };
-            let share = fleet.traffic(node, &app).map_or(0, |traffic| traffic.share_of(generation));
-            let drain = Transition::Assign { node, app: app.clone(), generation, desired: Desired::Drain };
-            if share == 0 || [stable, record.wanted].contains(&generation) || plan.commands.contains(&drain) {
-                continue;
-            }
-            let had_gate = fleet.generations[key].spec.rollout.auto_rollback
-                && !pace::is_expedited(fleet, &app, generation);
-            let report =
-                observed.live(node).and_then(|report| report.generations.get(&(app.clone(), stable)));
-            let can_return = report.is_some_and(|report| report.is_healthy())
-                && fleet.assignment(node, &app, stable).is_some_and(|one| one.desired == Desired::Serve)
-                && !fleet.members[&node].is_releasing_apps()
-                && observed.grace_period_elapsed();
-            assert!(!had_gate || !can_return, "{key:?} has {share} % on node {node} without a gate");
-            let status = WaitStatus { app, generation, node, reason: WaitReason::Superseded };
-            assert!(plan.waiting.contains(&status), "{key:?} serves unnoticed on node {node}");
+/// Checks that only the stable version and the candidate are assigned traffic.
+fn check_traffic(fleet: &Fleet) {
+    for (name, stable) in fleet.apps.iter().filter_map(|(name, app)| Some((name, app.serving?))) {
+        let candidate = fleet.candidate(name).map(|(generation, _)| generation);
+        for (generation, _) in fleet.generations_of(name).filter(|(id, _)| fleet.has_traffic(name, *id)) {
+            assert!(generation == stable || Some(generation) == candidate, "{name} {generation} has traffic");
         }
     }
 }
@@ -574,6 +556,9 @@ fn kind(transition: &Transition) -> &'static str {
         Transition::RollBack { .. } => "roll back",
         Transition::RolledBack { .. } => "rolled back",
         Transition::Pause { .. } => "pause",
+        Transition::AwaitPromotion { .. } => "await promotion",
+        Transition::Adopt { .. } => "adopt",
+        Transition::Replace { .. } => "replace",
         Transition::Assign { .. } => "assign",
         Transition::Forget { .. } => "forget",
         Transition::Place { .. } => "place",
@@ -590,6 +575,7 @@ fn kind(transition: &Transition) -> &'static str {
 /// Runs one randomized rollout simulation, and returns the kinds of state transitions that the planner produced.
 fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
     let mut simulation = Simulation::new(random, 4, verbose);
+    simulation.error_percent = simulation.random.pick(&[0, 10, 25]);
     for _ in 0..FAULT_STEPS {
         simulation.inject_fault();
         let time = Duration::from_millis(100 + simulation.random.below(1500));
@@ -624,7 +610,7 @@ fn rollouts_converge_after_random_faults() {
         kinds.into_iter().for_each(|kind| *counts.entry(kind).or_insert(0) += 1);
     }
     // Guards the coverage of the simulation: if no run leads to a rollback, rollbacks are untested.
-    assert_eq!(counts.len(), 12, "the runs covered only {counts:?}");
+    assert_eq!(counts.len(), 15, "the runs covered only {counts:?}");
 }
 
 #[cfg(test)]
@@ -639,15 +625,14 @@ fn apply_working_version(simulation: &mut Simulation, listen: &str, tables: &str
 }
 
 #[test]
-fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back() {
+fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back_within_35_seconds() {
     let waiting_canary = r#""strategy":"canary","auto_promote":false"#;
     let mut rollbacks = 0;
     for strategy in STRATEGIES.into_iter().chain([waiting_canary]) {
-        for (good_seconds, is_healthy) in [(5, true), (5, false), (40, true), (40, false), (1_000, true)] {
+        for good_seconds in [5, 40, 1_000] {
             let mut simulation = Simulation::new(Random::seeded(1), 3, false);
             simulation.requests_max = 5;
-            let tables =
-                format!(r#","rollout":{{{strategy},"min_healthy":"30s","abort_on":{{"min_requests":20}}}}"#);
+            let tables = format!(r#","rollout":{{{strategy},"min_healthy":"30s"}}"#);
             for (listen, seconds) in [("80", 5), ("81", good_seconds)] {
                 apply_working_version(&mut simulation, listen, &tables);
                 (0..seconds).for_each(|_| simulation.step(Duration::from_secs(1), 0));
@@ -656,37 +641,33 @@ fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back() {
             let first = rollout.steps.iter().find(|(_, step)| step.share().is_some());
             let Some((&node, _)) = first.filter(|_| !rollout.state.is_finished()) else { continue };
             let key = (app("web"), generation);
-            // No single second has enough failures.
             for _ in 0..35 {
                 let proxy = &mut simulation.nodes.get_mut(&node).unwrap().proxy;
-                proxy.targets_healthy = is_healthy;
                 let stats = proxy.stats.entry(key.clone()).or_default();
-                (stats.requests, stats.errors) = (stats.requests + 1, stats.errors + 1);
+                (stats.requests, stats.errors) = (stats.requests + 3, stats.errors + 3);
                 simulation.step(Duration::from_secs(1), 0);
             }
             let (_, rollout) = simulation.log.fleet.newest_rollout(&key.0).unwrap();
-            assert!(
-                rollout.reason_text().contains("5xx"),
-                "{strategy}, {good_seconds} s, {is_healthy}: {rollout:?}"
-            );
+            assert!(rollout.reason_text().contains("5xx"), "{strategy}, {good_seconds} s: {rollout:?}");
             rollbacks += 1;
         }
     }
-    assert!(rollbacks >= 30, "only {rollbacks} cases had traffic on the new version");
+    assert!(rollbacks >= 18, "only {rollbacks} cases had traffic on the new version");
 }
 
 /// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
 /// largest number of nodes that were shifting traffic at the same time.
 #[cfg(test)]
-fn default_rollout(nodes: usize) -> (Duration, usize) {
+fn default_rollout(nodes: usize, requests_max: u64) -> (Duration, usize) {
     let mut simulation = Simulation::new(Random::seeded(1), nodes, false);
+    simulation.requests_max = requests_max;
     let web = app("web");
     let mut outcome = (Duration::ZERO, 0);
     for listen in ["80", "81"] {
         apply_working_version(&mut simulation, listen, "");
         let (started, mut widest) = (simulation.log.now, 0);
         loop {
-            simulation.step(Duration::from_millis(500), 0);
+            simulation.step(Duration::from_millis(100), 0);
             let (_, rollout) = simulation.log.fleet.newest_rollout(&web).unwrap();
             if rollout.state == RolloutState::Completed {
                 break;
@@ -702,12 +683,12 @@ fn default_rollout(nodes: usize) -> (Duration, usize) {
 }
 
 #[test]
-fn a_default_rollout_finishes_within_90_seconds_whatever_the_size_of_the_fleet() {
-    for (nodes, waves, widest) in [(3, 3, 1), (7, 7, 1), (8, 5, 2), (45, 5, 11)] {
-        let (took, width) = default_rollout(nodes);
-        assert_eq!(width, widest, "{nodes} nodes");
-        // Each wave bakes for 10 s.
-        assert_eq!(took.as_secs() / 10, waves, "{nodes} nodes took {took:?}");
-        assert!(took <= Duration::from_secs(90), "{nodes} nodes took {took:?}");
+fn a_default_rollout_takes_one_bake_whatever_the_size_of_the_fleet_and_its_load() {
+    for (nodes, widest) in [(3, 1), (7, 1), (8, 2), (45, 11)] {
+        for requests_max in [1, 2, 400] {
+            let (took, width) = default_rollout(nodes, requests_max);
+            assert_eq!(width, widest, "{nodes} nodes");
+            assert!((10..15).contains(&took.as_secs()), "{nodes} nodes took {took:?}");
+        }
     }
 }

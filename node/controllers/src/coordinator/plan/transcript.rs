@@ -9,11 +9,10 @@
 //! rollback APP | delete APP
 //! obey [N..]                these nodes, or all that are up, apply their assignments and report
 //! report N APP/new READINESS [pins=N] [digest=other] [targets=down] [probe=failing] [: detail]
-//!                           a report on the wanted generation; APP/old: on the one before it
-//! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [rejected=N] [slow=N]
+//!                           a report on the wanted generation; APP/old: on the stable one; APP/candidate
+//! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [accepted=N] [rejected=N] [slow=N]
 //!                           adds to that generation's counters on the node
-//! before N APP requests=N [steady=N] [rejected=N]
-//!                           baseline load of the app on the node, per second, before the shift
+//! rate N APP COUNT          the app's requests per second on the node
 //! steer APP pause|resume|promote|promote-in-full|abort
 //! down N.. | up N..         stops reporting, and is lost after 24h; reports again
 //! node N AVAILABILITY
@@ -45,7 +44,7 @@ use flotilla_spec::AppName;
 use super::plan;
 use crate::{
     cluster::observed::{
-        AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, ProbeKind,
+        AppLoad, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, ProbeKind,
         ProbeReport, ProbeState, Readiness,
     },
     coordinator::{placement, traffic_window::BakeWindows},
@@ -75,7 +74,7 @@ struct Node {
     quiet_for: Duration,
     generations: Generations,
     stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    baselines: BTreeMap<(AppName, GenerationId), Baseline>,
+    loads: BTreeMap<AppName, AppLoad>,
 }
 
 impl Scenario {
@@ -106,19 +105,12 @@ impl Scenario {
                 self.report(name, generation, readiness, settings, detail);
             }
             ["traffic", name, generation, settings @ ..] => self.traffic(name, generation, settings),
-            ["before", name, app, settings @ ..] => {
-                let (id, key) = (self.node(name), self.key(&format!("{app}/new")));
-                let per_second = |key: &str| -> u64 {
-                    let value = settings.iter().find_map(|setting| setting.strip_prefix(key));
-                    value.map_or(0, |value| value.parse().unwrap())
-                };
-                let requests = per_second("requests=") * 60;
-                let (min_rate, rejected) = (per_second("steady=") * 60, per_second("rejected=") * 60);
-                self.nodes
-                    .get_mut(&id)
-                    .unwrap()
-                    .baselines
-                    .insert(key, Baseline { requests, min_rate, rejected });
+            ["rate", name, of, count] => {
+                let (id, load) = (
+                    self.node(name),
+                    AppLoad { connections: 0, requests_per_second: count.parse().unwrap() },
+                );
+                self.nodes.get_mut(&id).unwrap().loads.insert(app(of), load);
             }
             ["steer", name, action] => {
                 let steer = match *action {
@@ -205,7 +197,7 @@ impl Scenario {
             quiet_for: Duration::ZERO,
             generations: Generations::new(),
             stats: BTreeMap::new(),
-            baselines: BTreeMap::new(),
+            loads: BTreeMap::new(),
         };
         self.nodes.insert(node, state);
     }
@@ -334,6 +326,7 @@ impl Scenario {
                 "errors" => stats.errors += count,
                 "unreached" => stats.unreached += count,
                 "resets" => stats.resets += count,
+                "accepted" => stats.accepted += count,
                 "rejected" => stats.rejected += count,
                 "slow" => {
                     stats.latency[0] -= count;
@@ -354,7 +347,12 @@ impl Scenario {
         let of_app = fleet.generations_of(&app(name)).map(|(generation, _)| generation);
         let before = of_app.filter(|generation| *generation < wanted).max();
         let from = fleet.newest_rollout(&app(name)).and_then(|(_, rollout)| rollout.from);
-        (app(name), if generation == "new" { wanted } else { from.or(before).unwrap() })
+        let id = match generation {
+            "new" => wanted,
+            "candidate" => fleet.candidate(&app(name)).unwrap().0,
+            _ => from.or(before).unwrap(),
+        };
+        (app(name), id)
     }
 
     fn set_up(&mut self, names: &[&str], up: bool) {
@@ -373,13 +371,13 @@ impl Scenario {
             let age = node.silent_for;
             let (live_for, applied_index, generations) =
                 (node.live_for, node.applied_index, node.generations.clone());
-            let apps = node.baselines.iter().map(|((app, _), baseline)| {
-                (app.clone(), AppLoad { connections: 0, requests_per_second: baseline.requests / 60 })
+            let load = Arc::new(NodeLoad {
+                quiet_for: node.quiet_for,
+                apps: node.loads.clone(),
+                ..NodeLoad::default()
             });
-            let load =
-                Arc::new(NodeLoad { quiet_for: node.quiet_for, apps: apps.collect(), ..NodeLoad::default() });
             let connections = node.connections;
-            let (stats, baselines) = (node.stats.clone(), node.baselines.clone());
+            let stats = node.stats.clone();
             (
                 *id,
                 ObservedNode {
@@ -390,7 +388,6 @@ impl Scenario {
                     load,
                     generations,
                     stats,
-                    baselines,
                     ..ObservedNode::default()
                 },
             )
@@ -486,6 +483,9 @@ impl Scenario {
                 missing => format!("rolled back {generation}, but {missing}"),
             },
             Transition::Pause { generation, reason, .. } => format!("pause {generation}: {reason}"),
+            Transition::AwaitPromotion { generation, .. } => format!("await the promotion of {generation}"),
+            Transition::Adopt { generation, reason, .. } => format!("adopt {generation}: {reason}"),
+            Transition::Replace { generation, .. } => format!("replace {generation}"),
             Transition::Assign { node, generation, desired, .. } => {
                 format!("assign {} {generation} {}", name(node), format!("{desired:?}").to_lowercase())
             }

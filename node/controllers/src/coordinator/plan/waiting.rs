@@ -65,14 +65,6 @@ pub(crate) enum WaitReason {
         required: u64,
         left: Duration,
     },
-    /// The rollout is waiting because the app's previously steady traffic has stopped. It does not advance in this
-    /// state, even if the new config generation has been monitored for the required time.
-    Silent {
-        description: String,
-        left: Duration,
-    },
-    /// The rollout delays updating this node because no other node has a healthy replica of the app.
-    LastReplica,
     /// The rollout is waiting for a node on which the new config generation was ready earlier, but no longer is.
     NotReady {
         detail: String,
@@ -113,17 +105,31 @@ pub(crate) enum WaitReason {
     /// The node is not part of the app's rollout yet, because it must first run the app's previous config generation
     /// and report it as healthy.
     StableFirst,
-    /// The generation still has traffic on the node, although its rollout was superseded.
-    Superseded,
+    /// The version waits for the rollout of an older one.
+    Queued {
+        behind: GenerationId,
+    },
     NoCapacity {
         reason: String,
     },
 }
 
 impl WaitReason {
-    /// Whether the rollout is waiting for a user, another app or a CA. The progress deadline does not apply to such waits.
+    /// Whether the rollout is waiting for another app or a CA. The progress deadline does not apply to such waits.
     pub(super) fn is_external(&self) -> bool {
-        matches!(self, Self::Promotion | Self::HostHandover { .. } | Self::Certificate { .. })
+        matches!(self, Self::HostHandover { .. } | Self::Certificate { .. })
+    }
+
+    /// Whether a node has yet to pass a step, so that it is too early to ask for a promotion.
+    pub(super) fn precedes_promotion(&self) -> bool {
+        matches!(
+            self,
+            Self::Shifting { .. }
+                | Self::Baking { .. }
+                | Self::Gate { .. }
+                | Self::Unhealthy { .. }
+                | Self::DownDuringShift { .. }
+        )
     }
 }
 
@@ -150,7 +156,7 @@ impl WaitStatus {
                 | WaitReason::Removing { .. }
                 | WaitReason::AwaitingReplacement
         );
-        (self.awaits_promotion() && rollout.promotion != Promotion::AsSpecified)
+        (self.awaits_promotion() && rollout.promotion >= Promotion::Promoted)
             || (rollout.state == RolloutState::RollingBack
                 && rollout.from != Some(self.generation)
                 && !is_cleanup)
@@ -168,7 +174,6 @@ impl WaitStatus {
                 Some(format!("node {node} is not ready{}", detail_suffix(detail)))
             }
             WaitReason::SpecMismatch => Some(format!("node {node} has built a different spec")),
-            WaitReason::LastReplica => Some(format!("no node other than {node} serves the app")),
             WaitReason::HostHandover { host, to } => {
                 Some(format!("app {to} does not serve the host {host} yet"))
             }
@@ -189,7 +194,6 @@ impl WaitStatus {
             | WaitReason::ShiftLimit
             | WaitReason::ProxyHeader { .. }
             | WaitReason::Gate { .. }
-            | WaitReason::Silent { .. }
             | WaitReason::Baking { .. }
             | WaitReason::RollingBack { .. }
             | WaitReason::Draining { .. }
@@ -198,7 +202,7 @@ impl WaitStatus {
             | WaitReason::AwaitingReplacement
             | WaitReason::Handover { .. }
             | WaitReason::StableFirst
-            | WaitReason::Superseded => None,
+            | WaitReason::Queued { .. } => None,
         }
     }
 
@@ -223,7 +227,9 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 let left = ceil_seconds(*left);
                 write!(f, "went down while shifting to {version}, {left} s left to recover")
             }
-            WaitReason::Superseded => write!(f, "{version} was superseded, and still serves"),
+            WaitReason::Queued { behind } => {
+                write!(f, "{version} waits for the rollout of {}", self.fleet.version_name(app, *behind))
+            }
             WaitReason::NoReportYet => write!(f, "has not reported to the new leader yet"),
             WaitReason::Preparing { detail } => {
                 write!(f, "preparing {version}{}", detail_suffix(detail))
@@ -233,9 +239,6 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "{version} ready, waiting for all nodes to be ready")
             }
             WaitReason::WaveFull => write!(f, "{version} ready, waiting for its turn"),
-            WaitReason::LastReplica => {
-                write!(f, "{version} ready, but no other node serves the app now")
-            }
             WaitReason::NotReady { detail } => {
                 write!(f, "{version} is not ready any more{}", detail_suffix(detail))
             }
@@ -269,13 +272,6 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             WaitReason::Gate { sampled, required, left } => {
                 let left = ceil_seconds(*left);
                 write!(f, "gate: {sampled} of {required} requests sampled, waiting up to {left} s more")
-            }
-            WaitReason::Silent { description, left } => {
-                write!(
-                    f,
-                    "gate: {description}; the rollout fails in {} s if this continues",
-                    ceil_seconds(*left)
-                )
             }
             WaitReason::Unhealthy { detail } => {
                 write!(f, "{version} is unhealthy, restarting its bake{}", detail_suffix(detail))

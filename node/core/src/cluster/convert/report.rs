@@ -1,10 +1,6 @@
 //! Converts the reports that nodes send to the leader from and to protobuf.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_api::v1;
 use flotilla_proxy::{Dependency, GenerationStats};
@@ -15,8 +11,8 @@ use super::member::port;
 use crate::{
     cluster::{
         observed::{
-            AppLoad, Baseline, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Obstacle,
-            Outranked, ProbeReport, Readiness, Resolution, Rotation, TargetFailure, TargetReport,
+            AppLoad, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Obstacle, Outranked,
+            ProbeReport, Readiness, Resolution, Rotation, TargetFailure, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
@@ -31,14 +27,6 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         connections: load.connections,
         begun_per_second: load.requests_per_second,
     });
-    let [unanswered, accepted] = [&load.unanswered, &load.accepted].map(|counts| {
-        let counts = counts.iter().map(|((app, generation), &count)| v1::GenerationCount {
-            app: app.to_string(),
-            generation: generation.0,
-            count,
-        });
-        counts.collect()
-    });
     v1::NodeLoad {
         failover_choices: load.failover_choices.clone(),
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
@@ -51,8 +39,6 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         expiring: load.expiring.clone(),
         concerns: load.concerns.clone(),
         old_processes: load.old_processes.clone(),
-        unanswered,
-        accepted,
     }
 }
 
@@ -61,12 +47,6 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         let app = AppName::parse(&app_load.app).map_err(|err| MalformedMessage(err.to_string()))?;
         let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
         Ok((app, AppLoad { connections, requests_per_second }))
-    });
-    let [unanswered, accepted] = [&load.unanswered, &load.accepted].map(|counts| {
-        counts
-            .iter()
-            .map(|one| Ok((generation_key(&one.app, one.generation)?, one.count)))
-            .collect::<Result<_, MalformedMessage>>()
     });
     Ok(NodeLoad {
         failover_choices: load.failover_choices,
@@ -80,8 +60,6 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         expiring: load.expiring,
         concerns: load.concerns,
         old_processes: load.old_processes,
-        unanswered: unanswered?,
-        accepted: accepted?,
     })
 }
 
@@ -134,11 +112,7 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
         should_not_lead: report.disk.is_degraded,
         rotation: Some(rotation_to_pb(&report.rotation)),
         extensions: report.extensions.iter().cloned().collect(),
-        tallies: report
-            .stats
-            .iter()
-            .map(|(key, counters)| generation_stats_to_pb(report, key, counters))
-            .collect(),
+        tallies: report.stats.iter().map(|(key, counters)| generation_stats_to_pb(key, counters)).collect(),
     }
 }
 
@@ -178,18 +152,10 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
             GenerationReports::Delta { sequence, changed: generations, removed }
         }
     };
-    let (mut stats, mut baselines) = (BTreeMap::new(), BTreeMap::new());
-    for parsed in report.tallies.into_iter().map(generation_stats) {
-        let (key, counters, entry_baseline) = parsed?;
-        if entry_baseline != Baseline::default() {
-            baselines.insert(key.clone(), entry_baseline);
-        }
-        stats.insert(key, counters);
-    }
+    let stats = report.tallies.into_iter().map(generation_stats).collect::<Result<_, _>>()?;
     Ok(Report {
         load: Arc::new(report.load.map(load).transpose()?.unwrap_or_default()),
         stats,
-        baselines,
         sequence: report.sequence,
         incarnation: report.incarnation,
         applied: report.applied,
@@ -327,11 +293,9 @@ fn apps<T: FromIterator<AppName>>(names: &[String]) -> Result<T, MalformedMessag
 }
 
 pub fn generation_stats_to_pb(
-    report: &Report,
     key: &(AppName, GenerationId),
     counters: &GenerationStats,
 ) -> v1::GenerationTally {
-    let Baseline { requests, min_rate, rejected } = report.baselines.get(key).copied().unwrap_or_default();
     v1::GenerationTally {
         app: key.0.to_string(),
         generation: key.1.0,
@@ -341,41 +305,51 @@ pub fn generation_stats_to_pb(
         resets: counters.resets,
         rejected: counters.rejected,
         latency: counters.latency.to_vec(),
-        requests_before: requests,
-        steady_before: min_rate,
-        rejected_before: rejected,
+        abandoned: counters.abandoned,
+        unanswered: counters.unanswered,
+        accepted: counters.accepted,
         cache_lookups: counters.cache_lookups,
         cache_hits: counters.cache_hits,
     }
 }
 
-/// Parses a config generation's traffic counters, and the app's load before the rollout (the baseline), from a node's
-/// status report to the leader.
 pub fn generation_stats(
     counters: v1::GenerationTally,
-) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {
-    let app = AppName::parse(&counters.app).map_err(|err| MalformedMessage(err.to_string()))?;
+) -> Result<((AppName, GenerationId), GenerationStats), MalformedMessage> {
+    let key = generation_key(&counters.app, counters.generation)?;
     let latency = counters
         .latency
         .try_into()
         .map_err(|_| MalformedMessage("wrong number of latency buckets".to_owned()))?;
-    let v1::GenerationTally { requests, errors, unreached, resets, rejected, cache_hits, .. } = counters;
-    let stats = GenerationStats {
+    let v1::GenerationTally {
         requests,
         errors,
         unreached,
         resets,
+        abandoned,
+        unanswered,
+        accepted,
         rejected,
-        latency,
+        cache_lookups,
         cache_hits,
-        ..GenerationStats::default()
-    };
-    let baseline = Baseline {
-        requests: counters.requests_before,
-        min_rate: counters.steady_before,
-        rejected: counters.rejected_before,
-    };
-    Ok(((app, GenerationId(counters.generation)), stats, baseline))
+        ..
+    } = counters;
+    Ok((
+        key,
+        GenerationStats {
+            requests,
+            errors,
+            unreached,
+            resets,
+            abandoned,
+            unanswered,
+            accepted,
+            rejected,
+            latency,
+            cache_lookups,
+            cache_hits,
+        },
+    ))
 }
 
 pub fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Readiness {
@@ -555,8 +529,6 @@ mod tests {
             panics: 7,
             old_processes: vec![v1::OldProcess { pid: 3, connections: 1, ..Default::default() }],
             failover_choices: vec![u64::MAX],
-            unanswered: [(generation_key("web", 8).unwrap(), 9)].into(),
-            accepted: [(generation_key("web", 8).unwrap(), 0)].into(),
             concerns: vec!["a file is missing".to_owned()],
             has_inexact_limits: true,
             expiring: vec![v1::ExpiringCertificate {

@@ -29,7 +29,7 @@ pub(super) fn observe(fleet: &Fleet, tracked: &TrackedRollouts) {
     let in_progress = fleet.rollouts.iter().filter(|(_, rollout)| !rollout.state.is_finished());
     tracked.extend(in_progress.map(|((app, _), _)| app.clone()).filter(|app| fleet.apps.contains_key(app)));
     for app in tracked.iter() {
-        let newest = fleet.newest_rollout(app).map(|(_, rollout)| rollout);
+        let newest = fleet.candidate(app).or_else(|| fleet.newest_rollout(app)).map(|(_, rollout)| rollout);
         let current = newest.and_then(|rollout| phase(rollout));
         let label = app.to_string();
         gauge!("flotilla_rollout_in_progress", "app" => label.clone()).set(f64::from(current.is_some()));
@@ -86,7 +86,12 @@ impl RolloutOutcome {
         let rollout = |app: &AppName, generation| fleet.rollouts.get(&(app.clone(), generation));
         let (app, generation, result) = match transition {
             Transition::Complete { app, generation } => (app, generation, RolloutResult::Completed),
-            // A rollback to a previous generation does not end the rollout: it continues in reverse.
+            Transition::Adopt { app, generation, .. } => (app, generation, RolloutResult::Failed),
+            Transition::Replace { app, generation } => (app, generation, RolloutResult::Superseded),
+            // A rollback continues in reverse, unless there is no stable version or the next one waits.
+            Transition::RollBack { app, generation, .. } if fleet.apps.get(app)?.wanted != *generation => {
+                (app, generation, RolloutResult::RolledBack)
+            }
             Transition::RollBack { app, generation, .. } if rollout(app, *generation)?.from.is_none() => {
                 (app, generation, RolloutResult::Failed)
             }
@@ -97,6 +102,7 @@ impl RolloutOutcome {
             Transition::Pause { app, generation, .. } => (app, generation, RolloutResult::Paused),
             Transition::Advance { .. }
             | Transition::RollBack { .. }
+            | Transition::AwaitPromotion { .. }
             | Transition::Assign { .. }
             | Transition::Forget { .. }
             | Transition::PlaceStable { .. }
