@@ -4,5 +4,6 @@
 pub(crate) mod filters;
 pub mod layers;
 pub(crate) mod listener_filters;
+pub(crate) mod outcome;
 pub(crate) mod state;
 pub(crate) mod stats;

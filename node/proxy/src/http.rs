@@ -223,7 +223,7 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
     })
     .await;
     if let Some(log_record) = log_record {
-        let was_closed = filter_chain.is_some_and(|chain| chain.has_error());
+        let was_closed = filter_chain.is_some_and(|chain| chain.error().is_some());
         log_record.finish_session(
             if was_closed { Reason::FilterFailed } else { Reason::of_session(result.reason, timer) },
             result.bytes_up,

@@ -15,6 +15,7 @@ use std::{
 use flotilla_net::metrics::LATENCY_BUCKETS;
 use tokio::time::Instant;
 
+use super::outcome::{Refusal, RequestOutcome};
 use crate::cache::CacheResult;
 
 const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
@@ -26,10 +27,11 @@ const RECENT_SECONDS: usize = 8;
 /// Cumulative traffic counters of an app's config generation since it was loaded on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GenerationStats {
-    /// Number of completed HTTP requests, plus TCP sessions that either connected to an upstream target or failed to
-    /// find one.
+    /// Number of completed HTTP requests, TCP sessions that have connected to a target or found none, and connections
+    /// that the spec or an operator has refused.
     pub requests: u64,
-    /// Number of requests with a 5xx response, from the target or from the proxy, or with an equivalent gRPC status.
+    /// Number of requests that a target, an auth service, a file or a filter has failed. A 5xx response that the spec
+    /// orders is not among them.
     pub errors: u64,
     /// Number of TCP sessions for which no upstream target could be reached.
     pub unreached: u64,
@@ -42,8 +44,8 @@ pub struct GenerationStats {
     pub unanswered: u64,
     /// Number of connections that have begun their first request or their session.
     pub accepted: u64,
-    /// Number of connections rejected before a request or session began: by the app's access lists or limits, for lack
-    /// of a PROXY header, or because the client's first bytes were malformed.
+    /// Number of connections whose first bytes were not the listener's protocol, or for which it had no acceptable
+    /// certificate.
     pub rejected: u64,
     /// Latency histogram of requests and sessions: one bucket for each of [`LATENCY_BUCKETS`], and a last one for
     /// everything slower. A request is timed from its head to the end of its response, a TCP session from accept until
@@ -182,24 +184,23 @@ impl LocalStats {
         LocalStats { shared: Arc::clone(shared), worker }
     }
 
-    pub(crate) fn record_request(&self, status: u16, elapsed: Duration, cache: Option<CacheResult>) {
+    pub(crate) fn record_request(
+        &self,
+        outcome: RequestOutcome,
+        elapsed: Duration,
+        cache: Option<CacheResult>,
+    ) {
         let cached = cache.filter(|result| result.is_hit()).and_then(|_| self.shared.cached.get(self.worker));
         let counters = cached.unwrap_or_else(|| self.counters());
         if cache.is_some_and(|result| result != CacheResult::Bypass) {
             increment(&counters.cache_lookups);
         }
-        if status >= 500 {
-            increment(&counters.errors);
-        } else if status == 499 && elapsed >= CLIENT_TIMEOUT_MIN {
-            increment(&counters.abandoned);
+        match outcome {
+            RequestOutcome::Failed => increment(&counters.errors),
+            RequestOutcome::Abandoned if elapsed >= CLIENT_TIMEOUT_MIN => increment(&counters.abandoned),
+            RequestOutcome::Abandoned | RequestOutcome::Handled => {}
         }
         self.record_latency(counters, elapsed);
-    }
-
-    pub(crate) fn record_grpc_status(&self, status: u32) {
-        if crate::access_log::is_grpc_error(status) {
-            increment(&self.counters().errors);
-        }
     }
 
     /// Counts a request that began at `start` as waiting for its response head.
@@ -246,8 +247,13 @@ impl LocalStats {
         increment(&self.counters().resets);
     }
 
-    pub(crate) fn record_rejected(&self) {
-        increment(&self.counters().rejected);
+    /// An ordered refusal counts as a success, so that both versions of a rollout count the same clients.
+    pub(crate) fn record_refusal(&self, refusal: Refusal) {
+        match refusal {
+            Refusal::Ordered => self.record_session(Duration::ZERO),
+            Refusal::Mismatch => increment(&self.counters().rejected),
+            Refusal::Unrelated => {}
+        }
     }
 
     fn record_latency(&self, counters: &Counters, elapsed: Duration) {
@@ -290,7 +296,7 @@ mod tests {
         for (index, limit) in times.into_iter().enumerate() {
             let stats = stats();
             stats.shared.set_limit(limit);
-            times.iter().for_each(|time| stats.record_request(200, *time, None));
+            times.iter().for_each(|time| stats.record_request(RequestOutcome::Handled, *time, None));
             let latency = stats.shared.sum_with_limit().latency;
             let fast: u64 = latency[..GenerationStats::first_bucket_above(limit)].iter().sum();
             assert_eq!((fast, latency.iter().sum::<u64>()), (index as u64 + 1, 13), "{limit:?}");
@@ -315,7 +321,7 @@ mod tests {
     fn a_client_that_disconnects_counts_only_after_a_wait() {
         let stats = stats();
         for (millis, resets) in [(999, 0), (1_000, 1)] {
-            stats.record_request(499, Duration::from_millis(millis), None);
+            stats.record_request(RequestOutcome::Abandoned, Duration::from_millis(millis), None);
             assert_eq!(stats.shared.sum().resets, resets);
         }
     }

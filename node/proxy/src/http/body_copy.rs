@@ -230,7 +230,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
                 Err(TransferError::Source(_)) => self.state.is_truncated = true,
             }
         }
-        self.state.is_grpc &= self.filter_chain.as_ref().is_none_or(|chain| !chain.has_error());
+        self.state.is_grpc &= self.filter_chain.as_ref().is_none_or(|chain| chain.error().is_none());
         if self.state.is_grpc {
             self.state.is_grpc = ready!(self.io.poll_send_frame(cx, &[], Some(GRPC_UNAVAILABLE))).is_ok();
         }

@@ -35,6 +35,7 @@ use super::{
 };
 use crate::{
     access_log::{Reason, RecordBuilder},
+    generation::outcome::Refusal,
     limit::memory::Account,
     port::PortLimits,
     tcp::{linger, socket::LazySocket},
@@ -564,7 +565,7 @@ impl<C: Downstream> Connection<C> {
     ) -> FixedResponse {
         tracing::debug!(peer = self.client_info.client(), ?malformed, "request refused");
         if let Some(stats) = app.and_then(|app| app.stats.as_ref()).filter(|_| self.requests == 0) {
-            stats.record_rejected();
+            stats.record_refusal(Refusal::of_first_head(malformed));
         }
         let response = malformed_head_response(malformed, &self.worker.limit_metrics);
         self.log_unparsed(app, response.status, Reason::BadRequest);

@@ -308,8 +308,8 @@ impl FilterChain {
         self.error.take()
     }
 
-    pub(super) fn has_error(&self) -> bool {
-        self.error.is_some()
+    pub(super) fn error(&self) -> Option<&ProxyError> {
+        self.error.as_ref()
     }
 
     /// Frees the buffers and their reservation, unless the filters hold or expect to hold body data.
@@ -461,9 +461,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Returns the status by which a rollout judges the request, whether the filters fail open or closed.
-    pub(super) fn rollout_status(&self, sent: u16) -> u16 {
-        if self.hides_failure.get() { 500 } else { sent }
+    pub(super) fn has_failed_open(&self) -> bool {
+        self.hides_failure.get()
     }
 
     /// Converts a response that a WebAssembly filter generated itself (a local reply) into the response for the client.

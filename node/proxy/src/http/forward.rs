@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     access_log::{Reason, RecordBuilder},
-    generation::stats::Waiting,
+    generation::{outcome::RequestOutcome, stats::Waiting},
     limit::memory::{Need, Reservation},
     phases,
     policy::Policy,
@@ -192,9 +192,8 @@ struct Exchange {
     held: HeldTime,
     /// Whether the app is paused and its queue was too full to hold the request.
     is_hold_refused: bool,
-    /// Whether the request counts in the statistics of its config generation. It does not if it is rejected because the
-    /// client is banned or the app is paused or in maintenance, since the generation is not the cause.
-    is_counted: bool,
+    /// How the request counts in the statistics of its generation; `None` if `status` is the target's, and decides.
+    outcome: Option<RequestOutcome>,
     /// Set while those statistics count the request as waiting for its response head.
     waiting: Option<Waiting>,
     /// The status code that is recorded for the request.
@@ -258,7 +257,7 @@ impl Exchange {
             has_other_login: false,
             held: HeldTime::default(),
             is_hold_refused: false,
-            is_counted: true,
+            outcome: None,
             waiting: None,
             // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
@@ -286,6 +285,19 @@ impl Exchange {
     fn end_waiting(&mut self) {
         if let Some((waiting, stats)) = self.waiting.take().zip(self.worker_config.stats.as_ref()) {
             stats.end_waiting(waiting);
+        }
+    }
+
+    fn record_outcome(&mut self, outcome: RequestOutcome) {
+        self.outcome = self.outcome.max(Some(outcome));
+    }
+
+    /// Counts a response that has ended early, unless a filter has ended it on purpose.
+    #[cold]
+    fn record_truncation(&self) {
+        let error = self.filter_chain.as_deref().and_then(FilterChain::error);
+        if error.is_none_or(|error| RequestOutcome::of_error(error) == RequestOutcome::Failed) {
+            self.worker_config.stats.iter().for_each(|stats| stats.record_reset());
         }
     }
 
@@ -347,7 +359,7 @@ impl Drop for Exchange {
             self.worker_config.local.cache_metrics.iter().for_each(|metrics| result.count(metrics));
             self.log_record.iter_mut().for_each(|log_record| log_record.set_cache_result(result));
         }
-        if let Some(stats) = self.worker_config.stats.as_ref().filter(|_| self.is_counted) {
+        if let Some(stats) = &self.worker_config.stats {
             let served = if self.held.was_held() {
                 elapsed_time.saturating_sub(self.held.duration())
             } else {
@@ -355,10 +367,17 @@ impl Drop for Exchange {
             };
             // A rollout must see the failures that clients will get once the stale responses have expired.
             match self.cache.as_ref().is_some_and(|cache| cache.hides_failure) {
-                true => stats.record_request(502, served, Some(crate::cache::CacheResult::Miss)),
+                true => stats.record_request(
+                    RequestOutcome::Failed,
+                    served,
+                    Some(crate::cache::CacheResult::Miss),
+                ),
+                false if self.filter_chain.as_ref().is_some_and(|chain| chain.has_failed_open()) => {
+                    stats.record_request(RequestOutcome::Failed, served, cache_result);
+                }
                 false => {
-                    let status = self.filter_chain.as_ref().map(|chain| chain.rollout_status(self.status));
-                    stats.record_request(status.unwrap_or(self.status), served, cache_result);
+                    let outcome = self.outcome.unwrap_or_else(|| RequestOutcome::of_status(self.status));
+                    stats.record_request(outcome, served, cache_result);
                 }
             }
         }

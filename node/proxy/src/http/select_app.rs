@@ -6,7 +6,10 @@ use flotilla_http::head::Head;
 use flotilla_rules::{fixed_response::FixedResponse, headers, virtual_hosts::PathError};
 
 use super::connection::{CloseAction, Connection, Downstream};
-use crate::worker::{admit, generation::WorkerConfig};
+use crate::{
+    generation::outcome::Refusal,
+    worker::{admit, generation::WorkerConfig},
+};
 
 impl<C: Downstream> Connection<C> {
     /// Selects the app and the config generation for a request. If no app serves the request, the error says how to
@@ -34,6 +37,7 @@ impl<C: Downstream> Connection<C> {
             !client.is_admitted(&self.listener.binding.shared, &worker_config.shared, &self.deadline.timer)
         }) {
             worker_config.local.metrics.rejected_access.inc();
+            worker_config.stats.iter().for_each(|stats| stats.record_refusal(Refusal::Ordered));
             // RFC 9110 §15.5.20: a new connection made for this host may be admitted.
             return Err(self.refuse(&worker_config, FixedResponse::TLS_POLICY_NOT_MET));
         }
@@ -124,7 +128,7 @@ impl<C: Downstream> Connection<C> {
             .is_some_and(|entry_rules| !entry_rules.allows(self.client_info.ip))
         {
             worker_config.local.metrics.rejected_access.inc();
-            worker_config.stats.iter().for_each(|stats| stats.record_rejected());
+            worker_config.stats.iter().for_each(|stats| stats.record_refusal(Refusal::Ordered));
             return Err(self.refuse(&worker_config, FixedResponse::FORBIDDEN));
         }
         self.listener.binding = binding;

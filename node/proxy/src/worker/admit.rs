@@ -17,6 +17,7 @@ use super::{
     session::{AdmittedConnection, AppPermits, SourceLimitPermit},
 };
 use crate::{
+    generation::outcome::Refusal,
     limit::{
         admission::{ConnectionPermit, LimitReached},
         memory::SHARE_FACTOR,
@@ -243,9 +244,7 @@ pub(crate) fn record_rejection(
     reason: RejectReason,
 ) {
     let metrics = &worker_config.local.metrics;
-    if let (true, Some(stats)) = (reason.is_app_specific(), &worker_config.stats) {
-        stats.record_rejected();
-    }
+    worker_config.stats.iter().for_each(|stats| stats.record_refusal(reason.refusal()));
     record_limit_hit(worker, Some(&metrics.app), client, reason);
     match reason {
         RejectReason::Overload | RejectReason::Descriptors => metrics.rejected_overload.inc(),
@@ -378,20 +377,20 @@ impl RejectReason {
         }
     }
 
-    /// Whether this reason for rejecting a connection depends on the app's settings, so that another config generation
-    /// might have accepted it.
-    fn is_app_specific(self) -> bool {
+    fn refusal(self) -> Refusal {
         match self {
+            RejectReason::AppSourceLimit
+            | RejectReason::AppLimit
+            | RejectReason::RateLimited
+            | RejectReason::AccessDenied
+            | RejectReason::Banned
+            | RejectReason::Maintenance => Refusal::Ordered,
+            RejectReason::ProxyHeader => Refusal::Mismatch,
             RejectReason::Overload
             | RejectReason::Descriptors
             | RejectReason::NodeLimit
-            | RejectReason::ClientClosed => false,
-            RejectReason::Banned | RejectReason::Maintenance | RejectReason::RateLimited => false,
-            RejectReason::NodeSourceLimit
-            | RejectReason::AppSourceLimit
-            | RejectReason::AppLimit
-            | RejectReason::AccessDenied
-            | RejectReason::ProxyHeader => true,
+            | RejectReason::NodeSourceLimit
+            | RejectReason::ClientClosed => Refusal::Unrelated,
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::generation::WorkerConfig;
 use crate::{
-    generation::stats::LocalStats,
+    generation::{outcome::Refusal, stats::LocalStats},
     limit::{
         admission::{ConnectionPermit, Permit, SourcePermit},
         semaphore,
@@ -96,7 +96,8 @@ impl Drop for AdmittedConnection {
         self.port_metrics.active.dec();
         self.app_metrics.connection_duration.record(self.accepted_at.elapsed());
         match (&self.stats, self.close_reason) {
-            (Some(stats), CloseReason::NoTarget | CloseReason::Busy) => stats.record_no_target(),
+            (Some(stats), CloseReason::NoTarget) => stats.record_no_target(),
+            (Some(stats), CloseReason::Busy) => stats.record_refusal(Refusal::Ordered),
             (Some(stats), CloseReason::Aborted) => stats.record_reset(),
             (
                 Some(_),

@@ -209,7 +209,6 @@ async fn the_per_source_limit_applies_only_under_load_and_never_to_a_balancer() 
         open.push(client);
     }
     assert_reset_at(listen).await;
-    eventually("the rejection is counted", || proxy.status()[0].tally.rejected == 1).await;
     proxy.set_balancer_addresses([LOCALHOST]);
     for _ in 0..10 {
         let mut client = connect(listen).await;
@@ -218,7 +217,7 @@ async fn the_per_source_limit_applies_only_under_load_and_never_to_a_balancer() 
         open.push(client);
     }
     assert_reset_at(listen).await;
-    assert_eq!(proxy.status()[0].tally.rejected, 1, "the node's limit does not count against the app");
+    assert_eq!(proxy.status()[0].tally.rejected, 0, "the node's limits do not count against the app");
 }
 
 #[tokio::test]
@@ -254,7 +253,8 @@ async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
     app.access.spec.deny = vec!["127.0.0.0/8".parse().unwrap()];
     serve(&proxy, &app).await;
     assert_reset_at(listen).await;
-    assert_eq!(rejected(), 1);
+    eventually("the refusal is counted", || proxy.status().last().unwrap().tally.requests == 1).await;
+    assert_eq!(rejected(), 0, "the spec has ordered the refusal");
 }
 
 #[tokio::test]

@@ -381,14 +381,14 @@ async fn the_limits_and_the_access_list_of_an_app_apply_to_udp_sessions() {
     serve(&proxy, &app).await;
     assert_eq!(round_trip(&client(listen).await, "1").await, "a:1");
     client(listen).await.send(b"2").await.unwrap();
-    eventually("the second session is rejected", || proxy.status()[0].tally.rejected == 1).await;
+    eventually("the second session is refused", || proxy.status()[0].tally.requests == 2).await;
     let access = AccessSettings {
         spec: Access { deny: vec!["127.0.0.0/8".parse().unwrap()], ..Access::default() },
         ..AccessSettings::default()
     };
     serve(&proxy, &App { generation: 2, access, ..app }).await;
     client(listen).await.send(b"3").await.unwrap();
-    eventually("the client is rejected", || proxy.status()[1].tally.rejected == 1).await;
+    eventually("the client is refused", || proxy.status()[1].tally.requests == 1).await;
     eventually("its older session has ended", || proxy.connections() == 0).await;
     assert_eq!(target.received.load(SeqCst), 1);
 }

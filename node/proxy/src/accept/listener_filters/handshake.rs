@@ -18,6 +18,7 @@ use tokio_rustls::StartHandshake;
 use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
+    generation::outcome::Refusal,
     port::ServerName,
     tls::failure::{FailureReason, HandshakeFailure},
     worker::{
@@ -121,7 +122,10 @@ pub(super) async fn accept_tls(
     let HandshakeProgress { server_name, worker_config, .. } = progress;
     let app = worker_config.as_deref().or_else(|| port.has_sole_app().then_some(initial));
     let metrics = app.and_then(|app| app.tls.as_deref());
-    let record = |reason, error: &dyn fmt::Display| {
+    let record = |reason: FailureReason, error: &dyn fmt::Display| {
+        if let Some(stats) = app.and_then(|app| app.stats.as_ref()) {
+            stats.record_refusal(Refusal::of_handshake(reason));
+        }
         let (app, server_name) = (app.map(|app| &app.local.generation.config.app), server_name.as_deref());
         let failure = HandshakeFailure {
             app,
@@ -145,12 +149,6 @@ pub(super) async fn accept_tls(
         Ok(Err(HandshakeError::Failed(error))) => {
             record(FailureReason::from_error(&error), &error);
             metrics.inspect(|metrics| metrics.failed.inc());
-            // Only invalid data counts as a rejection: a TCP health check closes without sending anything.
-            if let (io::ErrorKind::InvalidData, Some(stats)) =
-                (error.kind(), app.and_then(|app| app.stats.as_ref()))
-            {
-                stats.record_rejected();
-            }
             CloseReason::ClientReset
         }
         Ok(Err(HandshakeError::UnknownName)) => {

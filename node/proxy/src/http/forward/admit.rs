@@ -24,7 +24,7 @@ use http::Method;
 use super::{Exchange, RequestBuffers, RequestPolicyState, files::Trial, login, restrictions};
 use crate::{
     access_log,
-    generation::filters::context::RequestInfo,
+    generation::{filters::context::RequestInfo, outcome::RequestOutcome},
     http::{
         body::BodyReader,
         compress,
@@ -262,7 +262,8 @@ pub(super) async fn authorize<C: Downstream>(
     let worker_config = Rc::clone(&exchange.worker_config);
     let policies = &worker_config.local.generation.policies;
     if let Some(logins) = &policies.logins {
-        Box::pin(login::serve_endpoint(connection, exchange, bufs, logins)).await?;
+        let served = Box::pin(login::serve_endpoint(connection, exchange, bufs, logins)).await;
+        served.inspect_err(|denial| record_denial(exchange, denial))?;
     }
     let checks = async {
         let policy = policies.of(exchange.route);
@@ -291,7 +292,8 @@ pub(super) async fn authorize<C: Downstream>(
     };
     let result = checks.await;
     exchange.log_record.iter_mut().for_each(|log_record| log_record.capture_identity(&bufs.request));
-    if result.is_err() {
+    if let Err(denial) = &result {
+        record_denial(exchange, denial);
         exchange.log_record.iter_mut().for_each(|log_record| log_record.mark_unauthorized());
     } else if let Some(record) = exchange.log_record.as_mut().filter(|record| record.has_template()) {
         let has_password = policies.of(exchange.route).auth.iter().any(|(auth, _)| auth.basic.is_some());
@@ -300,6 +302,13 @@ pub(super) async fn authorize<C: Downstream>(
         record.capture_user(name, |claim| Some(claims?.header_value(claim).into_bytes()));
     }
     result
+}
+
+/// A 5xx response of an auth service or an OpenID provider is its failure, and not a decision.
+fn record_denial(exchange: &mut Exchange, denial: &ProxyError) {
+    if let ProxyError::LocalResponse(response) = denial {
+        exchange.record_outcome(RequestOutcome::of_status(response.status));
+    }
 }
 
 /// Replaces the request's hop-by-hop headers with those for the upstream hop, and adds the request id.

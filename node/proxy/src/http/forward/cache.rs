@@ -38,6 +38,7 @@ use crate::{
         response::CachedResponse,
         vary::Vary,
     },
+    generation::outcome::RequestOutcome,
     http::{
         body::BodyReader,
         connection::{Connection, Downstream},
@@ -374,6 +375,7 @@ pub(super) fn handle_response<C: Downstream>(
             let is_served =
                 store::is_unreachable(&error) && cache.serve_stale(policy, |it| it.if_unreachable, now, bufs);
             if is_served {
+                cache.hides_failure = RequestOutcome::of_error(&error) == RequestOutcome::Failed;
                 // The target may have used up the time of the request.
                 let (clock, timeout) = (&connection.worker.clock, policies.of(route).timeouts.request);
                 connection.deadline.set_hard_deadline(clock.after(timeout));

@@ -116,8 +116,8 @@ pub(super) async fn send_local_body<C: Downstream>(
     })
     .await;
     exchange.ends_at_first_byte = !has_waited && compressor.is_none();
-    if let (true, Some(stats)) = (is_truncated, &worker_config.stats) {
-        stats.record_reset();
+    if is_truncated {
+        exchange.record_truncation();
     }
     record_body(exchange, (0, body.consumed()), compressor.map(|it| it.sent_total), abort.as_ref());
     match abort {

@@ -28,9 +28,10 @@ use super::{
     response_values,
 };
 use crate::{
-    access_log::Reason,
+    access_log::{Reason, is_grpc_error},
     cache::{conditional::Conditions, directives::Directives},
     file_server::FileBody,
+    generation::outcome::RequestOutcome,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
         body_copy::{self, BodyCopy},
@@ -66,6 +67,8 @@ pub(super) async fn response_filters<C: Downstream>(
     layered: Option<MiddlewareCall>,
 ) -> Result<(), ProxyError> {
     stop_sharing_readings();
+    // Whatever status the filters set, they set it on purpose.
+    exchange.record_outcome(RequestOutcome::of_status(response.status()));
     if let Some(layered) = layered {
         layered.on_response(response, &connection.deadline, &connection.worker.clock).await?;
     }
@@ -106,6 +109,7 @@ pub(super) fn response_headers<C: Downstream>(
         }
         add_affinity_cookies(connection, exchange, routed, upstream_response.as_ref(), response);
         mark_sources(exchange, policy_state.as_deref(), auth_headers, response);
+        let outcome = RequestOutcome::of_status(response.status());
         let page = error_page::replace(page, response);
         if let Some(upstream_response) = upstream_response {
             discard_body(
@@ -117,6 +121,7 @@ pub(super) fn response_headers<C: Downstream>(
                 &local.metrics,
             );
         }
+        exchange.outcome.get_or_insert(outcome);
         return Err(ProxyError::from_response(page));
     }
     let plan = write_head(connection, exchange, bufs, routed, upstream_response.as_ref())?;
@@ -375,17 +380,20 @@ pub(super) fn stream_body<C: Downstream>(
         let read_buf = &mut connection.read_buf;
         let chain = exchange.filter_chain.as_deref().filter(|_| filters_body);
         // A filter can end the body too.
-        if state.is_truncated && chain.is_none_or(|chain| !chain.has_error()) {
+        if state.is_truncated && chain.is_none_or(|chain| chain.error().is_none()) {
             upstream_response.report_truncated(worker, &worker_config);
         }
-        if let (true, Some(stats)) = (state.is_truncated, &worker_config.stats) {
-            stats.record_reset();
+        if state.is_truncated {
+            exchange.record_truncation();
         }
         let is_trailers_only = upstream_response.conn.is_http2() && !response.framing().has_framed_body;
         let trailers = chain.map_or(download.trailers(), |chain| chain.trailers(Direction::Response));
         if is_trailers_only && exchange.status == 200 || !trailers.is_empty() {
             let status = headers::grpc_status(response, trailers);
-            record_grpc_status(exchange, status);
+            if status.is_some_and(is_grpc_error) {
+                exchange.record_outcome(RequestOutcome::Failed);
+            }
+            log_grpc_status(exchange, status);
         }
         metrics.request_bytes.add(upload.bytes() - uploaded);
         exchange.ends_at_first_byte |= !state.has_waited;
@@ -409,12 +417,9 @@ pub(super) fn stream_body<C: Downstream>(
     }
 }
 
-/// Counts and logs the gRPC status that the client gets, whether a target, a filter or a route has set it.
-fn record_grpc_status(exchange: &mut Exchange, status: Option<u32>) {
+/// Logs the gRPC status that the client gets, whether a target, a filter or a route has set it.
+fn log_grpc_status(exchange: &mut Exchange, status: Option<u32>) {
     let Some(status) = status else { return };
-    if let Some(stats) = exchange.worker_config.stats.as_ref().filter(|_| exchange.is_counted) {
-        stats.record_grpc_status(status);
-    }
     exchange.log_record.iter_mut().for_each(|log_record| log_record.set_grpc_status(status));
 }
 
@@ -559,12 +564,14 @@ pub(super) async fn send_local_response<C: Downstream>(
         let (rules, failures) = (config.shared.rules(), &config.local.metrics.expression_failures);
         !record.is_routed && !crate::phases::is_logged(rules, client, &bufs.request, failures)
     });
+    exchange.record_outcome(RequestOutcome::of_error(&error));
     let ends_connection = error.closes_connection();
     let mut page = error_page::for_proxy_error(&exchange.policy().error_pages, &error, &bufs.request);
     if exchange.filter_chain.is_some()
         && !matches!(error, ProxyError::ClientDisconnected | ProxyError::Aborted | ProxyError::Closed(_))
     {
         page = Box::pin(filter_local_response(connection, exchange, &bufs.request, &mut error, page)).await;
+        exchange.record_outcome(RequestOutcome::of_error(&error));
     }
     if let Some(log_record) = &mut exchange.log_record {
         log_record.set_local_reason(Reason::of_error(&error));
@@ -617,7 +624,7 @@ pub(super) async fn send_local_response<C: Downstream>(
     let (status, head) = match page.as_ref().or(direct) {
         Some(response) => {
             if response.status == 200 && response.body.is_empty() {
-                record_grpc_status(exchange, headers::grpc_status(&Head::default(), &response.header_lines));
+                log_grpc_status(exchange, headers::grpc_status(&Head::default(), &response.header_lines));
             }
             let date = connection.worker.date.at(connection.worker.clock.now());
             let connection_header = ProxyError::connection_header(request.is_http10(), keep_alive);

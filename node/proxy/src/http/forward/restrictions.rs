@@ -119,11 +119,10 @@ fn log_abandoned<C: Downstream>(
 /// Rejects the request if its client is banned. Otherwise registers the client's address, so that a later ban aborts
 /// the request.
 #[inline]
-pub(super) fn check_ban<C>(connection: &Connection<C>, exchange: &mut Exchange) -> Result<(), ProxyError> {
+pub(super) fn check_ban<C>(connection: &Connection<C>, exchange: &Exchange) -> Result<(), ProxyError> {
     let client = exchange.worker_config.client(connection.client_info.ip);
     if client.is_some_and(|client| connection.worker.bans.contains(client)) {
         exchange.metrics().rejected_banned.inc();
-        exchange.is_counted = false;
         return Err(ProxyError::Banned);
     }
     connection.deadline.timer.set_client(client);
@@ -135,7 +134,7 @@ pub(super) fn check_ban<C>(connection: &Connection<C>, exchange: &mut Exchange) 
 #[inline]
 pub(super) fn check_suspension<C>(
     connection: &Connection<C>,
-    exchange: &mut Exchange,
+    exchange: &Exchange,
     request: &Head,
 ) -> Result<(), ProxyError> {
     let error = match exchange.worker_config.suspension(connection.client_info.ip) {
@@ -152,6 +151,5 @@ pub(super) fn check_suspension<C>(
         }
         Decision::Hold | Decision::Serve => return Ok(()),
     };
-    exchange.is_counted = false;
     Err(error)
 }

@@ -87,7 +87,7 @@ async fn a_request_that_is_denied_for_its_body_is_not_mirrored() {
 }
 
 #[tokio::test]
-async fn a_filters_failure_counts_in_a_rollout_for_http_and_grpc() {
+async fn a_filters_own_response_is_no_failure_in_a_rollout_for_http_and_grpc() {
     let origin = Origin::http("").await;
     for side in ["request", "response"] {
         let fails = format!(
@@ -102,7 +102,7 @@ async fn a_filters_failure_counts_in_a_rollout_for_http_and_grpc() {
             )
             .await;
             eventually("the request is counted", || proxy.status()[0].tally.requests == count).await;
-            assert_eq!(proxy.status()[0].tally.errors, count, "{side} {kind}");
+            assert_eq!(proxy.status()[0].tally.errors, 0, "{side} {kind}");
         }
     }
 }

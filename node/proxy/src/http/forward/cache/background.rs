@@ -23,6 +23,7 @@ use crate::{
         fill::{BodyCursor, Prefix, Remainder},
         response::CachedResponse,
     },
+    generation::outcome::RequestOutcome,
     http::{
         body::{BodyEncoding, MessageWriter},
         pending_queue,
@@ -85,7 +86,7 @@ impl RepeatedRequest {
                     fetch.complete(context, (&self.request, &mut response), upstream, &mut self.permit, now);
                 }
                 Err(error) => {
-                    context.record_refresh(error.status_and_body().0);
+                    context.record_refresh(error.status_and_body().0, RequestOutcome::of_error(&error));
                     fetch.fail(&error);
                 }
             }

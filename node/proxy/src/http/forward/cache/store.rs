@@ -26,6 +26,7 @@ use crate::{
         key,
         response::{Body, CachedResponse},
     },
+    generation::outcome::RequestOutcome,
     http::{connection::Connection, deadline::Deadline, upstream::UpstreamResponse},
     limit::memory::Need,
     upstream::concurrency_limit::Permit,
@@ -119,12 +120,12 @@ impl FetchContext {
 
     /// Counts a background refresh for the rollout gate, without latency because no client waits for it. Successes
     /// count too, because the gate compares the error rates of forwarded requests.
-    pub(super) fn record_refresh(&self, status: u16) {
+    pub(super) fn record_refresh(&self, status: u16, outcome: RequestOutcome) {
         if matches!(status, 400 | 406 | 408 | 429 | 431 | 500..) {
             self.back_off(status);
         }
         if let (Some(_), Some(stats)) = (&self.refreshed, &self.worker_config.stats) {
-            stats.record_request(status, Duration::ZERO, None);
+            stats.record_request(outcome, Duration::ZERO, None);
         }
     }
 
@@ -230,11 +231,11 @@ impl OwnFetch {
             self.fetch.remove(&stale);
         }
         let Ok(framing) = headers::check_response(response, matches!(status, 204 | 304)) else {
-            context.record_refresh(502);
+            context.record_refresh(502, RequestOutcome::Failed);
             self.fetch.publish(Outcome::ServerError);
             return Fetched::Unstored(upstream);
         };
-        context.record_refresh(status);
+        context.record_refresh(status, RequestOutcome::of_status(status));
         let keeps_alive = !headers::closes_connection(response) && framing != Framing::UntilClose;
         if let Some(stale) = self.stale.clone().filter(|_| status == 304 && self.is_validating) {
             context.prepare(request, response, &upstream);
