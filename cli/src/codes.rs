@@ -121,8 +121,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "the action is not valid in the rollout's current state",
         "A rollout can be paused, resumed, promoted or aborted only while it is in progress. Undo a completed rollout \
          with `flotilla app rollback APP`. A rollout that is already rolling back finishes automatically. A rollout \
-         with automatic promotion can be promoted only with --full, which skips the remaining bake times and canary analysis. \
-         It cannot be aborted while the new version serves, and the nodes or the targets of the old one are down: bring those back, or apply a spec that works.",
+         with automatic promotion can be promoted only with --full, which shifts all ready nodes at once. \
+         An abort needs --force while the nodes or a dependency of the old version are down, and the new one works.",
     ),
     explanation(
         "E0308",

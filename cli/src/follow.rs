@@ -16,7 +16,9 @@ use tokio::{
 };
 use tonic::Code;
 
-pub(crate) use self::render::{for_display, render_progress, render_summary, state_text, versions};
+pub(crate) use self::render::{
+    KEPT_AFTER_FAILURE, for_display, render_progress, render_summary, state_text, versions,
+};
 use self::{
     render::{RolloutOutcome, is_ready, pending_nodes, render_result, rollout_outcome},
     screen::ProgressDisplay,
@@ -156,6 +158,7 @@ fn print_result(globals: &GlobalArgs, rollout: &Rollout, elapsed: Duration) -> R
             RolloutOutcome::RolledBack
             | RolloutOutcome::Paused
             | RolloutOutcome::Failed
+            | RolloutOutcome::KeptAfterFailure
             | RolloutOutcome::Superseded,
             _,
         ) => {

@@ -229,6 +229,7 @@ pub(crate) fn history_entry(entry: &HistoryEntry) -> Value {
         "time": rfc3339(entry.time_ms),
         "cause": entry.cause,
         "outcome": entry.outcome,
+        "keptAfterFailure": entry.kept_after_failure,
         "spec": spec(&entry.spec),
     })
 }
@@ -281,6 +282,8 @@ pub(crate) fn rollout(rollout: &Rollout) -> Value {
         })),
         "waiting": rollout.waiting,
         "awaitsPromotion": rollout.awaits_promotion,
+        "queuedBehind": nonzero_id(rollout.queued_behind),
+        "keptAfterFailure": rollout.kept_after_failure,
         "digest": rollout.digest,
         "strategy": rollout.strategy,
     })

@@ -198,7 +198,10 @@ impl Syncer<'_> {
         let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
         let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));
         failed_apply::warn_of_failed_applies(&self.globals.output, synced);
-        let Some(reply) = apply::submit(self.globals, client, &files, changes, Sender::Sync).await? else {
+        let Some(reply) =
+            apply::submit(self.globals, client, &files, changes, Sender::Sync, apply::Pace::AsSpecified)
+                .await?
+        else {
             return Ok(Exit::Done);
         };
         let apps = reply.apps;

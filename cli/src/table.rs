@@ -79,9 +79,9 @@ fn state_color(state: &str) -> Option<Color> {
     match state {
         "serving" | "ready" | "healthy" | "completed" | "done" | "active" => Some(Color::Green),
         "down" | "critical" | "stopped" | "failed" | "rejected" | "unreachable" | "stalled" | "no quorum"
-        | "failing" | "rolled back" => Some(Color::Red),
+        | "failing" | "rolled back" | "failed but kept" => Some(Color::Red),
         "degraded" | "overloaded" | "rolling out" | "rolling back" | "deleting" | "draining" | "cordoned"
-        | "paused" | "progressing" | "terminating" | "awaiting promotion" => Some(Color::Yellow),
+        | "paused" | "progressing" | "terminating" | "awaiting promotion" | "queued" => Some(Color::Yellow),
         _ => None,
     }
 }

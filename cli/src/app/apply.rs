@@ -24,12 +24,13 @@ use crate::{
 
 /// Create or update apps and wait until they are serving
 ///
-/// All apps in the files are changed atomically. Each app then rolls out its next generation node by node, and rolls
-/// back automatically if a node does not become ready. Ctrl-C detaches; the rollout continues. Files that a spec refers
+/// All apps in the files are changed atomically. Each app then rolls out its new version, after the one that is being
+/// rolled out, and rolls back if it fails. Ctrl-C detaches; the rollout continues. Files that a spec refers
 /// to are read relative to the spec, and filter modules and static files are uploaded if the fleet does not have them yet.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app apply -f web.toml
+  flotilla app apply -f web.toml --now              on all nodes at once, as in an incident
   flotilla app apply -f apps/                       all specs in a directory, atomically
   flotilla app apply -f web.toml -f mail.yaml       both files, atomically
   flotilla app apply -f web.toml --if-version 12    only if the app is still at version 12
@@ -43,6 +44,9 @@ pub(crate) struct Args {
     /// Show what would change without changing anything
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
+    /// Shift all nodes as soon as they are ready: ahead of a running rollout, without steps, bakes or automatic rollback
+    #[arg(long, conflicts_with = "dry_run")]
+    now: bool,
     /// What to wait for: `serving` on every live node, verified by digest; `ready` on every live node; or `committed`
     /// to the Raft log
     #[arg(long, value_enum, value_name = "UNTIL", require_equals = true, num_args = 0..=1,
@@ -69,6 +73,19 @@ pub(crate) enum Wait {
     Committed,
 }
 
+/// How fast the apps of an apply are rolled out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    AsSpecified,
+    Now,
+}
+
+impl Args {
+    fn pace(&self) -> Pace {
+        if self.now { Pace::Now } else { Pace::AsSpecified }
+    }
+}
+
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.prune {
         prune::check_directories(&args.file)?;
@@ -82,7 +99,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return apply_to_cluster(&args, globals, &specs).await;
     }
     let files: String = args.file.iter().map(|file| format!(" -f {file}")).collect();
-    let resume_command = format!("app apply{files}");
+    let resume_command = format!("app apply{files}{}", if args.now { " --now" } else { "" });
     regions::run_sequentially(globals, &resume_command, async |region| {
         apply_to_cluster(&args, &region.globals, &specs).await
     })
@@ -101,7 +118,7 @@ async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &SpecSet) ->
         return Ok(Exit::Done);
     }
 
-    let Some(reply) = submit(globals, &client, specs, changes, Sender::User).await? else {
+    let Some(reply) = submit(globals, &client, specs, changes, Sender::User, args.pace()).await? else {
         return Ok(Exit::Done);
     };
     wait_and_report(globals, &mut client, &reply.apps, if args.no_wait { Wait::Committed } else { args.wait })
@@ -125,7 +142,7 @@ async fn apply_and_prune(
         return Ok(Exit::Done);
     }
     pruning.confirm(globals, args.yes)?;
-    let reply = submit(globals, client, specs, changes, Sender::User).await?.unwrap_or_default();
+    let reply = submit(globals, client, specs, changes, Sender::User, args.pace()).await?.unwrap_or_default();
     let (exit, rollouts) = wait(globals, client, &reply.apps, WaitUntil::Finished).await?;
     let mut apps = reply.apps;
     if exit == Exit::Done {
@@ -162,7 +179,7 @@ pub(crate) async fn apply(
 ) -> Result<Exit, Failure> {
     let changes = app_changes(&specs.apps, None)?;
     upload(globals, client, specs, &changes, Sender::User).await?;
-    let reply = send(globals, client, changes, Sender::User).await?;
+    let reply = send(globals, client, changes, Sender::User, Pace::AsSpecified).await?;
     wait_and_report(globals, client, &reply.apps, Wait::Serving).await
 }
 
@@ -173,6 +190,7 @@ pub(crate) async fn submit(
     specs: &SpecSet,
     changes: Vec<AppChange>,
     sender: Sender,
+    pace: Pace,
 ) -> Result<Option<ApplyAppsReply>, Failure> {
     upload(globals, client, specs, &changes, sender).await?;
     if let Some(acme) = &specs.acme {
@@ -193,7 +211,7 @@ pub(crate) async fn submit(
             note_stored();
         }
     }
-    send(globals, client, changes, sender).await.map(Some)
+    send(globals, client, changes, sender, pace).await.map(Some)
 }
 
 /// Uploads the modules and bundles that the fleet lacks.
@@ -226,9 +244,15 @@ pub(crate) async fn send(
     client: &Client,
     apps: Vec<AppChange>,
     sender: Sender,
+    pace: Pace,
 ) -> Result<ApplyAppsReply, Failure> {
     migration::check_may_send_specs(client).await?;
-    let request = ApplyAppsRequest { request: Some(client.request_id()), apps, sender: sender.into() };
+    let request = ApplyAppsRequest {
+        request: Some(client.request_id()),
+        apps,
+        sender: sender.into(),
+        now: pace == Pace::Now,
+    };
     let call = async |channel| {
         fleet(channel)
             .apply_apps(request.clone())

@@ -1,7 +1,7 @@
 //! `flotilla app describe`: shows one app and its state on each node.
 
 use flotilla_api::{
-    state::{InstanceState, ProbeState, Readiness, Resolution, RolloutState},
+    state::{InstanceState, ProbeState, Readiness, Resolution},
     v1::{
         App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout, TargetStatus,
     },
@@ -99,12 +99,11 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
                 follow::render_progress(rollout, style)
             ));
         }
-        // Explain why the newest version is not the one that is serving.
-        Some(rollout @ Rollout { to_version, state, reason, .. })
-            if !reason.is_empty()
-                && rollout.state() != RolloutState::Completed
-                && app.failed_apply.is_none() =>
+        // A failed apply has been described above.
+        Some(rollout @ Rollout { to_version, reason, .. })
+            if !reason.is_empty() && app.failed_apply.is_none() =>
         {
+            let state = follow::state_text(rollout);
             parts.push(format!("{} version {to_version} {state}: {reason}\n", style.yellow("!")));
         }
         Some(_) | None => {}

@@ -100,5 +100,5 @@ async fn submit(
     spec_file::warn(&specs, &globals.output);
     let changes = apply::app_changes(&specs.apps, Some(version))?;
     apply::upload(globals, client, &specs, &changes, Sender::User).await?;
-    apply::send(globals, client, changes, Sender::User).await
+    apply::send(globals, client, changes, Sender::User, apply::Pace::AsSpecified).await
 }

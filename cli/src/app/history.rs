@@ -7,6 +7,7 @@ use serde_json::json;
 use super::describe;
 use crate::{
     exit::{Exit, Failure},
+    follow::KEPT_AFTER_FAILURE,
     globals::GlobalArgs,
     humanize::local_time,
     json,
@@ -60,7 +61,7 @@ pub(super) fn render(
             number(entry.version.to_string()),
             text(local_time(entry.time_ms, zone)),
             text(&entry.cause),
-            state(&entry.outcome),
+            state(if entry.kept_after_failure { KEPT_AFTER_FAILURE } else { &entry.outcome }),
             number(entry.generation.to_string()),
         ];
         row.truncate(column_count);
@@ -87,12 +88,17 @@ mod tests {
             outcome: outcome.to_owned(),
             ..HistoryEntry::default()
         };
-        let history = [entry(1, "applied", "completed"), entry(2, "rolled back to 1", "in progress")];
+        let history = [
+            entry(1, "applied", "completed"),
+            HistoryEntry { kept_after_failure: true, ..entry(2, "applied", "completed") },
+            entry(3, "rolled back to 1", "in progress"),
+        ];
         assert_eq!(
             render(&history, Style::PLAIN, Format::Table, true, &TimeZone::UTC),
             "\
 VERSION  TIME                 CAUSE             OUTCOME
-      2  1970-01-01 00:00:02  rolled back to 1  in progress
+      3  1970-01-01 00:00:03  rolled back to 1  in progress
+      2  1970-01-01 00:00:02  applied           failed but kept
       1  1970-01-01 00:00:01  applied           completed
 "
         );

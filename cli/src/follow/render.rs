@@ -12,6 +12,8 @@ use crate::{
     style::Style,
 };
 
+pub(crate) const KEPT_AFTER_FAILURE: &str = "failed but kept";
+
 /// The outcome of a finished rollout, as shown to the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RolloutOutcome {
@@ -20,12 +22,15 @@ pub(crate) enum RolloutOutcome {
     /// The rollout failed and was not rolled back, because the spec sets `auto_rollback = false`.
     Paused,
     Failed,
+    /// The rollout failed, but its version serves, because the previous one has no usable target.
+    KeptAfterFailure,
     /// The rollout was replaced by a later change of the app.
     Superseded,
 }
 
 pub(crate) fn rollout_outcome(rollout: &Rollout) -> RolloutOutcome {
     match rollout.state() {
+        Some(RolloutState::Completed) if rollout.kept_after_failure => RolloutOutcome::KeptAfterFailure,
         Some(RolloutState::Completed) => RolloutOutcome::Completed,
         Some(RolloutState::RolledBack) => RolloutOutcome::RolledBack,
         Some(RolloutState::Paused) => RolloutOutcome::Paused,
@@ -48,9 +53,14 @@ pub(crate) fn for_display(rollout: &Rollout) -> Rollout {
     shown
 }
 
-/// Returns the state of a rollout for text output, where waiting for a promotion is a state of its own.
+/// Returns the state of a rollout for text output, which has more states than the API.
 pub(crate) fn state_text(rollout: &Rollout) -> &str {
-    if rollout.awaits_promotion { "awaiting promotion" } else { &rollout.state }
+    match rollout {
+        Rollout { kept_after_failure: true, .. } => KEPT_AFTER_FAILURE,
+        Rollout { queued_behind: 1.., .. } => "queued",
+        Rollout { awaits_promotion: true, .. } => "awaiting promotion",
+        Rollout { state, .. } => state,
+    }
 }
 
 /// Renders the first line of a rollout's progress display: its app, versions, state and strategy.
@@ -134,8 +144,18 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
             };
             lines.push(format!("{} {app} {version} failed after {took}; {serving}", style.red("✗")));
         }
+        RolloutOutcome::KeptAfterFailure => {
+            let (red, from) = (style.red("✗"), rollout.from_version);
+            lines.push(format!(
+                "{red} {app} {version} failed after {took}, but stays: version {from} has no usable target"
+            ));
+        }
         RolloutOutcome::Superseded => {
-            lines.push(format!("{} {app} {version} was superseded by a later change", style.yellow("!")));
+            let yellow = style.yellow("!");
+            lines.push(format!(
+                "{yellow} {app} {version} was superseded by a later change before it was rolled out"
+            ));
+            lines.push(format!("  see  {flotilla} rollout status {app}"));
         }
     }
     if rollout_outcome(rollout) != RolloutOutcome::Completed && has_distinct_reason(rollout) {
@@ -240,6 +260,14 @@ pub(crate) fn change_log_lines(
     {
         let Rollout { app, to_version, .. } = current;
         let reason = format!("version {to_version} waits to be promoted: `flotilla rollout promote {app}`");
+        lines.push(line(format!("waiting={}", logfmt_value(&reason))));
+    }
+    if detail == Detail::Brief
+        && current.queued_behind != 0
+        && before.is_none_or(|before| before.queued_behind != current.queued_behind)
+    {
+        let reason =
+            format!("version {} is being rolled out first; --now does not wait", current.queued_behind);
         lines.push(line(format!("waiting={}", logfmt_value(&reason))));
     }
     if before.is_none_or(|before| before.state != current.state) {
@@ -509,7 +537,19 @@ mod tests {
   then flotilla rollout resume web, or flotilla app rollback web",
         );
 
-        check(&rollout("superseded", Vec::new()), "! web 13 was superseded by a later change");
+        let reason = "n1: 9 of 9 requests failed".to_owned();
+        check(
+            &Rollout { kept_after_failure: true, reason, ..rollout("completed", done()) },
+            "✗ web 13 failed after 0:38, but stays: version 12 has no usable target
+  n1: 9 of 9 requests failed
+  see  flotilla events web      flotilla app describe web",
+        );
+
+        check(
+            &rollout("superseded", Vec::new()),
+            "! web 13 was superseded by a later change before it was rolled out
+  see  flotilla rollout status web",
+        );
     }
 
     #[test]
@@ -544,6 +584,16 @@ mod tests {
                 "time=T app=web version=13 waiting=\"version 13 waits to be promoted: `flotilla rollout promote web`\"",
             ]
         );
+
+        let queued = Rollout { queued_behind: 12, ..before.clone() };
+        assert_eq!(state_text(&queued), "queued");
+        assert_eq!(
+            brief(Some(&before), &queued),
+            [
+                "time=T app=web version=13 waiting=\"version 12 is being rolled out first; --now does not wait\""
+            ]
+        );
+        assert!(brief(Some(&queued), &queued).is_empty());
 
         let mut countdown = before.clone();
         countdown.waiting = vec!["n1: 4 s of 10 s".to_owned()];

@@ -39,14 +39,17 @@ pub(crate) struct ResumeArgs {
 }
 
 /// Promote a rollout that is waiting for manual promotion (auto_promote = false)
+///
+/// The rollout no longer waits for a person. It still finishes a bake that is running and waits for nodes that are not
+/// ready, and the output lists those as `waiting`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout promote web
-  flotilla rollout promote web --full      skip the remaining bake times and canary analysis")]
+  flotilla rollout promote web --full      shift all ready nodes now")]
 pub(crate) struct PromoteArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
-    /// Skip the remaining observation periods (bake times) and canary analysis, but still wait for readiness
+    /// Shift all nodes as soon as they are ready, without further steps, bakes or automatic rollback
     #[arg(long)]
     pub(super) full: bool,
 }
@@ -58,7 +61,7 @@ pub(crate) struct PromoteArgs {
 pub(crate) struct AbortArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
-    /// Abort even if some routes of the previous version have no usable target
+    /// Abort even if a dependency of the previous version fails that works in the new one
     #[arg(long)]
     pub(super) force: bool,
 }

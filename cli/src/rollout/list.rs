@@ -19,7 +19,7 @@ use crate::{
     table::{self, state, text},
 };
 
-/// List the newest rollout of every app, or all known rollouts of one app
+/// List the newest and the unfinished rollouts of every app, or all known rollouts of one app
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout list
@@ -39,7 +39,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Fetches the newest rollout of every app, or all known rollouts of `app`.
+/// Fetches the newest and the unfinished rollouts of every app, or all known ones of `app`. Those of an app are adjacent,
+/// with the newest first.
 pub(super) async fn fetch_rollouts(client: &Client, app: Option<&str>) -> Result<Vec<Rollout>, Failure> {
     let app = app.unwrap_or_default();
     let request = ListRolloutsRequest { app: app.to_owned() };

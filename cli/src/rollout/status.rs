@@ -16,10 +16,10 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout status                  all unfinished rollouts
-  flotilla rollout status web              the newest rollout of one app
+  flotilla rollout status web              the newest rollout of one app, and one that it waits for
   flotilla rollout status web --watch      wait until it finishes; exit with 1 if it fails")]
 pub(crate) struct Args {
-    /// Show only the newest rollout of this app
+    /// Show only this app
     app: Option<String>,
     /// Keep watching until the rollouts have finished
     #[arg(short, long)]
@@ -29,17 +29,17 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut client = globals.current_client().await?;
     let all = fetch_rollouts(&client, args.app.as_deref()).await?;
-    let selected: Vec<Rollout> = match args.app {
-        Some(_) => all.into_iter().max_by_key(|rollout| rollout.to).into_iter().collect(),
-        None => all
-            .into_iter()
-            .filter(|rollout| !rollout.finished || rollout.state() == RolloutState::Paused)
-            .collect(),
-    };
+    let newest = args.app.as_ref().and(all.first()).map(|rollout| rollout.to);
+    let is_unfinished = |rollout: &Rollout| !rollout.finished || rollout.state() == RolloutState::Paused;
+    let mut selected = Vec::from_iter(
+        all.into_iter().filter(|rollout| is_unfinished(rollout) || Some(rollout.to) == newest),
+    );
     if selected.is_empty() {
         globals.output.note("no rollout is in progress; `flotilla rollout list` shows the most recent ones");
     }
     if args.watch && !selected.is_empty() {
+        // The newest version of an app finishes last, and decides the exit code.
+        selected.dedup_by(|older, newer| older.app == newer.app);
         let rollout_refs = selected
             .into_iter()
             .map(|rollout| RolloutRef { app: rollout.app, generation: rollout.to })

@@ -138,6 +138,11 @@ impl Rollout {
         matches!(self.reason, Some(StopReason::PausedByUser | StopReason::AbortedByUser))
     }
 
+    /// Whether the rollout has failed, but made its version stable because the one before was dead.
+    pub fn is_kept_after_failure(&self) -> bool {
+        self.state == RolloutState::Completed && self.reason.is_some()
+    }
+
     /// Whether the rollout is paused, or has reached the point where it must be promoted.
     pub fn waits_for_a_person(&self) -> bool {
         self.state == RolloutState::Paused || self.promotion == Promotion::Awaited

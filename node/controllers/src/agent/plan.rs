@@ -261,7 +261,7 @@ pub fn report(
     );
     // A version that replaces one must only be no worse. Any other needs a target.
     let needed = generation.spec.rollout.min_healthy_targets.unwrap_or(replaced.is_none().into());
-    let (missing, warnings) = evaluate_targets(&servers, needed);
+    let (missing, mut warnings) = evaluate_targets(&servers, needed);
     let targets = target_reports(&generation.spec, &status.targets);
     let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
     let can_respond = usable.is_some_and(|usable| usable.can_respond());
@@ -278,6 +278,9 @@ pub fn report(
         .or_else(|| unchecked_target(&status.targets, status.phase))
         .or_else(|| missing_roots(&status.targets, replaced))
         .or_else(|| blocking_probes(&probes, status.phase, replaced.map_or(&[], |it| it.probes)));
+    if obstacle.is_none() {
+        warnings.extend(tolerated_failures(&wanted, &probes));
+    }
     let (readiness, obstacle) = match status.phase {
         Phase::Prepared if obstacle.is_none() => (Readiness::Ready, None),
         Phase::Prepared => (Readiness::Preparing, obstacle),
@@ -381,6 +384,20 @@ pub fn probes<'a>(
         }
     }
     wanted
+}
+
+/// Describes the keys, files and probes that fail in a generation which is ready all the same.
+fn tolerated_failures(targets: &[&TargetStatus], probes: &[ProbeReport]) -> Vec<String> {
+    let keys = targets.iter().copied().filter(|target| matches!(target.dependency, Dependency::Keys(_)));
+    let (_, mut failures) = evaluate_targets(&Vec::from_iter(keys), 0);
+    for root in targets.iter().filter(|target| target.dependency == Dependency::Files) {
+        if let flotilla_proxy::Resolution::Failed(reason) = &root.resolution {
+            failures.push(format!("files of {}: {reason}", root.target));
+        }
+    }
+    failures
+        .extend(probes.iter().filter(|probe| probe.state == ProbeState::Failing).map(ToString::to_string));
+    failures
 }
 
 /// Describes the roots and bundles of `files` that are not available. One that the replaced generation lacks too blocks no change.

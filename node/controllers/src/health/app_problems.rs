@@ -10,7 +10,7 @@ use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
     v1::HealthProblem,
 };
-use flotilla_raft_store::{Rollout, RolloutState};
+use flotilla_raft_store::{Promotion, Rollout, RolloutState};
 
 use super::{HealthInput, app::AppAssessment, instance::Cause, to_names};
 use crate::coordinator::plan::WaitStatus;
@@ -49,7 +49,8 @@ struct Group<'a> {
 pub(super) fn problems(input: &HealthInput<'_>, apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
     let mut groups = BTreeMap::<Condition, Group<'_>>::new();
     for app in apps.iter().filter(|app| !app.app.deleted) {
-        let rollout = app.rollout.and_then(|rollout| of_rollout(input, app, rollout));
+        let candidate = input.fleet.candidate(&app.app.spec.name).map(|(_, rollout)| &**rollout);
+        let rollout = candidate.or(app.rollout).and_then(|rollout| of_rollout(input, app, rollout));
         let all =
             of_instances(app).into_iter().chain(rollout).chain(of_suspension(app)).chain(of_spec(input, app));
         for Occurrence { condition, node, since_ms } in all {
@@ -124,8 +125,15 @@ fn of_rollout<'a>(
         (ProblemKind::RolloutFailed, severity, format!("the rollout failed{outcome}: {reason}"))
     };
     let (kind, severity, text) = match rollout.state {
+        // A warning would outlast the fault: the version that serves is the one that was applied.
+        RolloutState::Completed if rollout.is_kept_after_failure() => {
+            failed(Severity::Info, ", but its version stays")
+        }
         RolloutState::Completed | RolloutState::Superseded => return None,
-        RolloutState::Progressing if waiting.clone().any(WaitStatus::awaits_promotion) => {
+        RolloutState::Progressing
+            if rollout.promotion == Promotion::Awaited
+                || waiting.clone().any(WaitStatus::awaits_promotion) =>
+        {
             (ProblemKind::RolloutPaused, Severity::Info, "the rollout waits to be promoted".to_owned())
         }
         RolloutState::Progressing if input.now.since(rollout.progressed) < STUCK_AFTER => return None,

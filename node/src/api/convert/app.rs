@@ -200,7 +200,7 @@ pub(crate) fn description_to_pb(
         spec: current.spec.to_json(),
         digest: hex::encode(current.digest),
         nodes,
-        history: app.history.iter().map(history_to_pb).collect(),
+        history: app.history.iter().map(|entry| history_to_pb(fleet, entry)).collect(),
         rollout: newest.and_then(|generation| rollout_to_pb(fleet, name, generation, reports, waiting)),
     })
 }
@@ -256,7 +256,8 @@ pub(super) fn digest_matches(
     })
 }
 
-pub(super) fn history_to_pb(entry: &flotilla_raft_store::HistoryEntry) -> v1::HistoryEntry {
+pub(super) fn history_to_pb(fleet: &Fleet, entry: &flotilla_raft_store::HistoryEntry) -> v1::HistoryEntry {
+    let rollout = fleet.rollouts.get(&(entry.spec.name.clone(), entry.generation));
     v1::HistoryEntry {
         version: entry.version,
         generation: entry.generation.0,
@@ -266,6 +267,7 @@ pub(super) fn history_to_pb(entry: &flotilla_raft_store::HistoryEntry) -> v1::Hi
             Cause::RolledBackTo { version } => format!("rolled back to {version}"),
         },
         outcome: entry.outcome.map_or(state::RolloutState::InProgress, rollout_state_to_pb).into(),
+        kept_after_failure: rollout.is_some_and(|rollout| rollout.is_kept_after_failure()),
         spec: entry.spec.to_json(),
     }
 }

@@ -1,7 +1,9 @@
 //! Converts rollouts to API messages, and parses rollout actions.
 
 use flotilla_api::{state, v1};
-use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
+use flotilla_raft_store::{
+    Fleet, GenerationId, NodeId, Promotion, Rollout, RolloutAction, RolloutState, Step,
+};
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{
@@ -36,10 +38,12 @@ pub(crate) fn rollout_to_pb(
     let progressed = rollout.progressed.0.saturating_sub(rollout.started.0);
     // A paused rollout counts as finished, because it makes no progress without user action.
     let finished = rollout.state.is_finished() || rollout.state == RolloutState::Paused;
+    let ahead = fleet.candidate(app).map(|(id, _)| id).filter(|id| !finished && *id < generation);
     let all_waits = waiting.unwrap_or_default();
     let waits = all_waits[all_waits.partition_point(|wait| wait.app() < app)..]
         .iter()
         .take_while(|wait| !finished && wait.app() == app)
+        .filter(|wait| wait.generation() <= generation && Some(wait.generation()) > ahead)
         .filter(|wait| !wait.is_outdated(rollout));
     Some(v1::Rollout {
         app: app.to_string(),
@@ -52,7 +56,12 @@ pub(crate) fn rollout_to_pb(
         progressed_ms: began.0 + progressed,
         steps: steps_to_pb(fleet, rollout, &key, reports),
         awaits_promotion: rollout.state == RolloutState::Progressing
-            && waits.clone().any(WaitStatus::awaits_promotion),
+            && (rollout.promotion == Promotion::Awaited || waits.clone().any(WaitStatus::awaits_promotion)),
+        queued_behind: ahead
+            .filter(|_| !pace::is_expedited(fleet, app, generation))
+            .and_then(version)
+            .unwrap_or(0),
+        kept_after_failure: rollout.is_kept_after_failure(),
         waiting: match waiting {
             None if !finished => vec![NO_LEADER.to_owned()],
             Some(_) | None => waits.map(|wait| wait.display(fleet).to_string()).collect(),
@@ -111,6 +120,9 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
     let Ok(record) = fleet.generation(app, generation) else { return String::new() };
     if pace::is_rollback(fleet, app, generation) {
         return "rollback, gated on readiness only".to_owned();
+    }
+    if pace::is_expedited(fleet, app, generation) {
+        return "all nodes at once, gated on readiness only".to_owned();
     }
     let rollout = &record.spec.rollout;
     let nodes = |count: u32| if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1::{self, Sender};
 use flotilla_raft_store::{
-    Admission, App, ApplyApp, Change, Command, Fleet, NodeId, Outcome, PREVIOUS_RELEASE, Rejection, Reply,
-    RequestId, ScaledBy,
+    Admission, App, AppChanged, ApplyApp, Change, Command, Fleet, NodeId, Outcome, PREVIOUS_RELEASE,
+    Rejection, Reply, RequestId, ScaledBy,
 };
 use flotilla_spec::{Acme, AppName, AppSpec, SYNC_LABEL, Violation};
+use futures_util::future::try_join_all;
 use tonic::Status;
 
 use super::{
@@ -51,7 +52,14 @@ pub(super) async fn commit(
 ) -> Result<Vec<v1::AppChanged>, Status> {
     let sender = request.sender();
     let changes = spawn_blocking(move || parse_changes(request.apps)).await?;
-    commit_specs(shared, caller, request_id(request.request), changes, sender).await
+    let apps = commit_specs(shared, caller, request_id(request.request), changes, sender).await?;
+    if request.now {
+        let fleet = caller.fleet();
+        let promotions = apps.iter().filter_map(|changed| pace::expedite(&fleet, changed));
+        // A rejection means that the rollout has ended in the meantime.
+        try_join_all(promotions.map(|promotion| caller.propose(None, promotion))).await?;
+    }
+    Ok(apps.iter().map(convert::app_changed_to_pb).collect())
 }
 
 /// Applies an edit of a stored spec. What validation has come to reject since that was stored does not stop it.
@@ -63,7 +71,8 @@ pub(super) async fn commit_edit(
 ) -> Result<Vec<v1::AppChanged>, Status> {
     let stored = Arc::clone(&app.spec);
     let edited = spawn_blocking(move || check(edited, &flotilla_spec::validate(&stored))).await?;
-    commit_specs(shared, caller, None, vec![(edited, Some(app.version))], Sender::User).await
+    let apps = commit_specs(shared, caller, None, vec![(edited, Some(app.version))], Sender::User).await?;
+    Ok(apps.iter().map(convert::app_changed_to_pb).collect())
 }
 
 async fn commit_specs(
@@ -72,7 +81,7 @@ async fn commit_specs(
     request: Option<RequestId>,
     changes: Vec<SpecChange>,
     sender: Sender,
-) -> Result<Vec<v1::AppChanged>, Status> {
+) -> Result<Vec<AppChanged>, Status> {
     let (applier, claims) = (caller.clone(), caller.lock_claims().await);
     let change = spawn_blocking(move || admit(&applier, changes, sender)).await?;
     bundles::require_stored(shared, caller, &change).await?;
@@ -93,7 +102,7 @@ async fn commit_specs(
             drop(caller.propose(None, promotion).await?);
         }
     }
-    Ok(apps.iter().map(convert::app_changed_to_pb).collect())
+    Ok(apps)
 }
 
 /// Builds the Raft command that applies the given app specs. Fails unless the API caller is authorized to apply all of

@@ -293,7 +293,7 @@ impl fleet_server::Fleet for Service {
         }
         let waiting = current_waits(&caller.control);
         let waiting = waiting.as_deref().map(Vec::as_slice);
-        let rollouts = newest_rollouts(&fleet, &request.app)
+        let rollouts = listed_rollouts(&fleet, &request.app)
             .iter()
             .filter(|(app, _)| visibility.shows_app(&fleet, app.as_str()))
             .filter_map(|(app, generation)| {
@@ -684,11 +684,16 @@ pub(super) fn find_visible_app(
     }
 }
 
-/// Returns all rollouts of `app`, newest first; if `app` is empty, the newest rollout of every app.
-fn newest_rollouts(fleet: &Fleet, app: &str) -> Vec<(AppName, GenerationId)> {
+/// Returns all rollouts of `app`; if that is empty, the newest and the unfinished ones of every app. The newest of an app
+/// comes first.
+fn listed_rollouts(fleet: &Fleet, app: &str) -> Vec<(AppName, GenerationId)> {
     if app.is_empty() {
         let newest: BTreeMap<_, _> = fleet.rollouts.keys().cloned().collect();
-        return newest.into_iter().collect();
+        let of_app = |(app, newest): (AppName, GenerationId)| {
+            let candidate = fleet.candidate(&app).map(|(id, _)| id).filter(|id| *id != newest);
+            std::iter::once(newest).chain(candidate).map(move |id| (app.clone(), id))
+        };
+        return newest.into_iter().flat_map(of_app).collect();
     }
     fleet.rollouts.keys().rev().filter(|(name, _)| name.as_str() == app).cloned().collect()
 }

@@ -143,6 +143,10 @@ impl WaitStatus {
         &self.app
     }
 
+    pub fn generation(&self) -> GenerationId {
+        self.generation
+    }
+
     pub fn awaits_promotion(&self) -> bool {
         self.reason == WaitReason::Promotion
     }
@@ -156,7 +160,18 @@ impl WaitStatus {
                 | WaitReason::Removing { .. }
                 | WaitReason::AwaitingReplacement
         );
+        let is_caution = matches!(
+            self.reason,
+            WaitReason::Queued { .. }
+                | WaitReason::OthersNotReady
+                | WaitReason::WaveFull
+                | WaitReason::Canaries
+                | WaitReason::Baking { .. }
+                | WaitReason::OthersBaking
+                | WaitReason::Gate { .. }
+        );
         (self.awaits_promotion() && rollout.promotion >= Promotion::Promoted)
+            || (is_caution && rollout.promotion == Promotion::Full)
             || (rollout.state == RolloutState::RollingBack
                 && rollout.from != Some(self.generation)
                 && !is_cleanup)

@@ -47,7 +47,7 @@ async function confirmAndPost(confirmation, path, body, successText) {
 const ROLLOUT_ACTIONS = {
   pause: ["Pause", (app) => [`The rollout of ${app} will be paused until it is resumed.`, "The rollout is paused."]],
   resume: ["Resume", (app) => [`The rollout of ${app} will continue.`, "The rollout was resumed."]],
-  promote: ["Promote", (app, to) => [`Version ${to} of ${app} will advance to the next step now.`, "The rollout was promoted."]],
+  promote: ["Promote", (app, to) => [`Version ${to} of ${app} will continue as soon as its nodes are ready and a running bake has ended.`, "The rollout was promoted."]],
   abort: ["Abort", (app, to, from) => [from ? `All traffic of ${app} will return to version ${from}.` : `Version ${to} of ${app} will be abandoned.`, "The rollout was aborted."]],
 };
 

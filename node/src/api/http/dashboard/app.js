@@ -65,6 +65,7 @@ function statusTab({ app: name, signal }) {
     const { app, rollout } = description;
     const hosts = certificates.value?.hosts ?? [];
     const total = bans.value?.total;
+    const ahead = state.rollouts.filter((other) => other.app === name && other.toVersion < rollout?.toVersion && isActive(other));
     return [
       // A pause and maintenance are described above the tabs.
       problemCard(({ apps, kind }) => apps.includes(name) && kind !== "app_paused" && kind !== "app_maintenance"),
@@ -76,7 +77,7 @@ function statusTab({ app: name, signal }) {
         ["Team", app.team],
         ["Labels", Object.keys(app.labels).length > 0 && lines(Object.entries(app.labels).map((label) => label.join("=")))],
       ]),
-      rollout && (isActive(rollout) || app.failedApply) && section("Rollout", rolloutCard(rollout)),
+      rollout && (isActive(rollout) || app.failedApply || rollout.keptAfterFailure) && section("Rollout", [rollout, ...ahead].map(rolloutCard)),
       traffic(),
       pools(),
       section("Nodes", nodeTable(description, isStale(health) ? [] : (health.value?.apps[0]?.nodes ?? []))),

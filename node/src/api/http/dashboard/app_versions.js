@@ -56,7 +56,7 @@ export function versionsTab({ app: name, params }) {
     const earlier = entries.slice(entries.indexOf(to) + 1);
     const from = selected(entries, params, "from", earlier.find(({ outcome }) => outcome === "completed") ?? earlier[0] ?? to);
     const picker = (side, label, entry) => select(`diff-${side}`, label, versionOptions(entries), entry.version, (version) => setParams(params, { from: from.version ?? version, to: to.version ?? version, [side]: version }));
-    const row = ({ version, timeMs, cause, outcome }, index) => {
+    const row = ({ version, timeMs, cause, outcome, keptAfterFailure }, index) => {
       const previous = entries[index + 1];
       const hasFailed = outcome === "failed" || outcome === "rolled back";
       const canRollBack = hasRole("deployer") && !app.isOutOfScope && !hasFailed && version !== app.version && !(app.failedApply && version === app.servingVersion);
@@ -65,7 +65,7 @@ export function versionsTab({ app: name, params }) {
         h("a", { href: `${href("apps", name, "spec")}?version=${version}` }, "Spec"),
         canRollBack && button("Roll back", () => rollBack(name, version, app.version), `Roll back to version ${version}`));
       const title = [h("strong", null, `Version ${version}`), version === app.servingVersion && h("span.badge", null, "serving")];
-      return { key: version, cells: [title, formatTime(timeMs), cause, status(outcome), actions] };
+      return { key: version, cells: [title, formatTime(timeMs), cause, status(keptAfterFailure ? "failed but kept" : outcome), actions] };
     };
     return [
       entries.length > 1 && section("Changes", diff(from, to), [picker("from", "Compare from", from), detail("→"), picker("to", "Compare to", to)]),

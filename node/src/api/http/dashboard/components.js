@@ -6,9 +6,9 @@ import { capitalize } from "./format.js";
 /** The colour of each state that the API reports. Other states, such as `unknown`, are grey. */
 const TONES = {
   good: ["healthy", "up", "in sync", "ready", "completed", "done", "valid", "active"],
-  warning: ["degraded", "warning", "partly up", "drifting", "paused", "maintenance", "rolled back", "expiring"],
+  warning: ["degraded", "warning", "partly up", "drifting", "paused", "maintenance", "rolled back", "failed but kept", "expiring"],
   bad: ["critical", "down", "failing", "failed", "rolling back", "expired", "error"],
-  info: ["info", "pending", "deleting", "draining", "progressing", "awaiting promotion", "in progress", "waiting", "waiting for DNS", "ordering"],
+  info: ["info", "pending", "deleting", "draining", "progressing", "awaiting promotion", "queued", "in progress", "waiting", "waiting for DNS", "ordering"],
 };
 
 export const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "neutral";

@@ -20,7 +20,7 @@ export function overviewPage({ signal }) {
   const traffic = trafficSection({}, signal);
   const link = (page, text) => h("a", { href: href(page) }, text);
   return () => {
-    const active = [...state.rollouts.values()].filter(isActive);
+    const active = state.rollouts.filter(isActive);
     const apps = sortedApps();
     return [
       state.regions.length > 0 && section("Regions", h("ul.cards", null, [localRegion(), ...state.regions.map(remoteRegion)].map(regionCard))),

@@ -12,12 +12,16 @@ const PHASES = ["Prepare", "Shift traffic", "Monitor", "Done"];
 /** Whether a rollout can still be controlled. The API marks a paused rollout as finished, for clients that wait for it. */
 export const isActive = (rollout) => !rollout.finished || rollout.state === "paused";
 
-const stateText = (rollout) => (rollout.awaitsPromotion ? "awaiting promotion" : rollout.state);
+function stateText(rollout) {
+  if (rollout.keptAfterFailure) return "failed but kept";
+  if (rollout.queuedBehind) return "queued";
+  return rollout.awaitsPromotion ? "awaiting promotion" : rollout.state;
+}
 
 export function rolloutsPage({ params }) {
   const [activeList, finishedList] = [new List(), new List(params)];
   return () => {
-    const newestFirst = [...state.rollouts.values()].sort((a, b) => b.startedMs - a.startedMs);
+    const newestFirst = state.rollouts.toSorted((a, b) => b.startedMs - a.startedMs);
     const all = finishedList.filter(newestFirst, (rollout) => `${rollout.app} ${stateText(rollout)}`);
     const finishedTable = (rollouts) => table(["App", "Version", "Result", "Started", "Duration"], rollouts.map(finishedRow));
     return [
@@ -36,12 +40,14 @@ function versionLink({ app, fromVersion, toVersion }, prefix = "") {
 
 function finishedRow(rollout) {
   const { app, reason, startedMs, progressedMs } = rollout;
-  return { key: app, cells: [appLink(app), versionLink(rollout), status(rollout.state, reason), formatTime(startedMs), formatDuration(progressedMs - startedMs)] };
+  return { key: app, cells: [appLink(app), versionLink(rollout), status(stateText(rollout), reason), formatTime(startedMs), formatDuration(progressedMs - startedMs)] };
 }
 
 export function rolloutCard(rollout) {
   const { app, reason, waiting, strategy, steps } = rollout;
-  const canControl = hasRole("deployer") && !state.apps.get(app)?.isOutOfScope && isActive(rollout) && rollout.state !== "rolling back";
+  // The controls of the newest version also reach the one that it waits for.
+  const isNewest = !state.rollouts.some((other) => other.app === app && other.toVersion > rollout.toVersion);
+  const canControl = isNewest && hasRole("deployer") && !state.apps.get(app)?.isOutOfScope && isActive(rollout) && rollout.state !== "rolling back";
   const actions = canControl ? rolloutActions(rollout.state) : [];
   const actionButton = (action) => button(actionLabel(action), () => controlRollout(rollout, action), `${actionLabel(action)} the rollout of ${app}`);
   const prefixOf = ({ node }) => `node ${node}: `;
@@ -54,7 +60,7 @@ export function rolloutCard(rollout) {
     return nodeProgress(rollout, step, note.replace(/^version \d+ (ready|at \d+ %), /, ""));
   };
   const labels = h("li.phases", { "aria-hidden": "true" }, h("span"), h("div.track", null, PHASES.map((phase) => h("span", null, phase))));
-  return h("article.card.rollout", { "data-key": app, "data-rollout": app },
+  return h("article.card.rollout", { "data-key": `${app} ${rollout.toVersion}`, "data-rollout": app },
     h("header", null, appLink(app), versionLink(rollout, "version "), status(state.isDisconnected ? "unknown" : stateText(rollout)), h("div.actions", null, actions.map(actionButton))),
     h("p.hint", null, `${capitalize(strategy.replaceAll("->", "→"))}. Started ${formatTime(rollout.startedMs)}.`),
     general.map((text) => h("p", null, withCode(text))),

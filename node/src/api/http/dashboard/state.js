@@ -14,8 +14,9 @@ export const state = {
   /** Why `health` is null; empty while it is loading. */
   healthError: "",
   isDisconnected: false,
-  /** The apps and their newest rollouts, by app name; null until they are loaded. */
+  /** The apps by name; null until they are loaded. */
   apps: null,
+  /** The newest and the unfinished rollouts of each app; null until they are loaded. */
   rollouts: null,
   /** The events, newest first. */
   events: [],
@@ -36,7 +37,7 @@ export const SUBSCRIPTIONS = {
   },
   "/v1/cluster": (cluster) => (state.cluster = { ...cluster, nodes: sortBy(cluster.nodes, "name") }),
   "/v1/apps": ({ apps }) => (state.apps = indexBy(apps, "name")),
-  "/v1/rollouts": ({ rollouts }) => (state.rollouts = indexBy(rollouts, "app")),
+  "/v1/rollouts": ({ rollouts }) => (state.rollouts = sortBy(rollouts, "app")),
   "/v1/traffic": (traffic) => state.traffic.add(traffic),
   "/v1/events": ({ events }) => {
     const added = events.map((event) => ({ ...event, id: ++lastEventId })).reverse();
