@@ -386,11 +386,8 @@ impl Simulation {
         let Some(fleet) = members.iter().map(|member| member.fleet()).max_by_key(|fleet| fleet.index) else {
             return;
         };
-        let is_held = |app| {
-            let rollout = fleet.newest_rollout(app);
-            rollout
-                .is_some_and(|(_, rollout)| rollout.reason_text().contains("a rollback would stop the app"))
-        };
+        let is_held =
+            |app| fleet.newest_rollout(app).is_some_and(|(_, rollout)| rollout.is_kept_after_failure());
         if fleet.apps.keys().any(is_held) {
             self.env.history.reach(RarePath::HeldRollback);
         }

@@ -99,7 +99,7 @@ async fn a_generation_that_rejects_its_clients_is_rolled_back() {
         .apply(&app(rejecting))
         .await
         .assert_exit(1)
-        .assert_contains("were refused before a request was read");
+        .assert_contains("connections did not fit the `protocol`");
     let baseline = load.finished();
     eventually("the load continues", SOON, async || match load.finished() - baseline {
         100.. => Ok(()),

@@ -58,7 +58,7 @@ async fn a_rollout_survives_a_leader_crash_without_client_errors_on_other_nodes(
         let completed = eventually("the rollout ends on the surviving nodes", SOON * 2, async || {
             let output = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
             let is = |state: &str| output.stdout.contains(&format!("\"state\": \"{state}\""));
-            let rollback_reason = "went down while shifting traffic and did not recover";
+            let rollback_reason = "went down in its bake, and did not return";
             match (is("completed"), is("rolled back") && output.stdout.contains(rollback_reason)) {
                 (true, _) => Ok(true),
                 (_, true) => Ok(false),

@@ -40,6 +40,7 @@ mod health;
 mod http_api;
 mod https;
 mod hyper_sender;
+mod incidents;
 mod io_uring;
 mod keys;
 mod layers;

@@ -69,7 +69,7 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     .await;
     let reason = match supervisor {
         Supervisor::Prompt | Supervisor::Slow => "crash: the node went down once",
-        Supervisor::Absent => "went down while shifting traffic and did not recover within 10s",
+        Supervisor::Absent => "went down in its bake, and did not return within 15 s",
     };
     let output = wait_for_rollback(&fleet).await;
     assert!(output.stdout.contains(&format!("node {name}: {reason}")), "{output}");

@@ -107,7 +107,7 @@ async fn manual_from_committed_to_serving_on_three_nodes() {
             let served = futures_util::future::join_all(nodes).await;
             times.0.push(served.iter().max().unwrap().saturating_duration_since(committed));
             first.0.push(served.iter().min().unwrap().saturating_duration_since(committed));
-            // The next change would supersede an unfinished rollout.
+            // The next change would wait for an unfinished rollout.
             eventually("the rollout completes", TIMEOUT, async || {
                 let mut client = fleet.node(leader).client().await.map_err(|err| err.to_string())?;
                 let apps =

@@ -176,7 +176,7 @@ async fn an_abort_that_would_stop_one_pool_needs_force() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn an_abort_is_refused_while_the_stable_version_has_no_node() {
+async fn an_abort_needs_force_while_the_stable_version_has_no_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
     let placed = |target, replicas| canary(target) + &format!("[app.placement]\nreplicas = {replicas}\n");
@@ -194,7 +194,7 @@ async fn an_abort_is_refused_while_the_stable_version_has_no_node() {
         .cli(["rollout", "abort", "web"])
         .await
         .assert_exit(1)
-        .assert_contains("a rollback would stop the app");
+        .assert_contains("all nodes of the stable version are down");
     fleet.cli(["app", "rollback", "web"]).await.assert_exit(0);
     let responses = join_all(others.iter().map(|node| whoami(fleet.node(*node).port(8080)))).await;
     assert!(responses.iter().flatten().any(|name| name == "blue"), "{responses:?}");

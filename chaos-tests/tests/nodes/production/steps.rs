@@ -37,8 +37,9 @@ const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];
 
 #[rustfmt::skip]
-pub(super) static RUNBOOK: [Step; 26] = [
+pub(super) static RUNBOOK: [Step; 27] = [
     Step { name: "apply",              run: |d| Box::pin(rollouts::apply(d)),              expected_errors: &[] },
+    Step { name: "overlapping-applies", run: |d| Box::pin(rollouts::overlapping_applies(d)), expected_errors: &[] },
     Step { name: "canary",             run: |d| Box::pin(rollouts::canary(d)),             expected_errors: &[] },
     Step { name: "automatic-rollback", run: |d| Box::pin(rollouts::automatic_rollback(d)), expected_errors: &[] },
     Step { name: "manual-rollback",    run: |d| Box::pin(rollouts::manual_rollback(d)),    expected_errors: &[] },

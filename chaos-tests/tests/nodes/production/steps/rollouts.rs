@@ -20,6 +20,22 @@ pub(super) async fn apply(deployment: &mut Deployment) {
     check_teams(deployment).await;
 }
 
+/// Test step: two commits follow each other closely, and then a fix must not wait for a canary.
+pub(super) async fn overlapping_applies(deployment: &mut Deployment) {
+    switch_api(deployment, "app apply -f apps/api.toml --no-wait").await;
+    let description = "description = \"the second commit\"\nlabels ";
+    site::edit("apps/api.toml", "labels ", description);
+    as_deployer("app apply -f apps/api.toml").await;
+    oracle::check(deployment).await;
+    site::edit("apps/api.toml", description, "labels ");
+    switch_api(deployment, "app apply -f apps/api.toml --now").await;
+
+    start_canary(deployment).await;
+    as_deployer("app apply -f apps/shop.toml --now").await;
+    let (_, version) = deployment.expected.canary.take().unwrap();
+    deployment.expected.versions.insert("shop", version);
+}
+
 /// Undoes [`apply`].
 pub(super) async fn roll_back_api(deployment: &mut Deployment) {
     switch_api(deployment, "app rollback api").await;
