@@ -46,6 +46,7 @@ use crate::{
     upstream::{TargetOverrides, concurrency_limit::ConcurrencyLimits, pool::RunningPool},
 };
 
+mod amendment;
 mod compile;
 mod drift;
 pub(crate) mod handoff;
@@ -59,6 +60,8 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+pub use amendment::Amendment;
+pub(crate) use amendment::is_checked;
 pub use compile::Compiled;
 pub(crate) use compile::{AppResources, Compiler, check};
 pub use drift::{Drift, DriftKind};
@@ -207,6 +210,11 @@ struct ScheduledClose {
 }
 
 impl AppState {
+    /// The running pools of all generations, oldest first.
+    fn pools(&self) -> Vec<Arc<RunningPool>> {
+        self.generations.values().flat_map(|entry| entry.pools.clone()).collect()
+    }
+
     fn share_logins(&self) {
         let loaded = || self.generations.values().map(|entry| &entry.generation);
         loaded().for_each(|generation| generation.share_logins_of(loaded()));
@@ -400,6 +408,30 @@ impl ControlState {
     /// Adds a config generation in the prepared phase, and starts its upstream pools. Its ports are not opened.
     fn load_generation(&mut self, compiled: &Compiled, compiler: &Compiler<'_>) -> Result<(), PrepareError> {
         let config = &compiled.config;
+        let (generation, pools) = self.build_generation(compiled, &[], None, compiler)?;
+        let app = self.apps.entry(Arc::clone(&config.app)).or_default();
+        let entry = GenerationEntry {
+            generation,
+            pools,
+            phase: Phase::Prepared,
+            is_superseded: false,
+            force_close_at: None,
+        };
+        app.generations.insert(config.generation, Box::new(entry));
+        app.share_logins();
+        Ok(())
+    }
+
+    /// Builds a generation on the app's running pools and on `started`.
+    fn build_generation(
+        &mut self,
+        compiled: &Compiled,
+        started: &[Arc<RunningPool>],
+        amended: Option<Arc<Generation>>,
+        compiler: &Compiler<'_>,
+    ) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), PrepareError> {
+        let config = &compiled.config;
+        let overrides = self.overrides_of(&config.app);
         let has_running_filters = self
             .running_filters(&config.app)
             .iter()
@@ -441,9 +473,10 @@ impl ControlState {
             policies,
             access_rules,
             listener_filters,
-            overrides: self.overrides.get(&config.app).cloned().unwrap_or_default(),
+            overrides,
+            amended,
         };
-        let pools: Vec<_> = app.generations.values().flat_map(|entry| entry.pools.clone()).collect();
+        let pools = [&app.pools()[..], started].concat();
         self.last_id += 1;
         // Filters that are shared only with a draining generation get new instances, like new ones.
         if !has_running_filters {
@@ -455,16 +488,7 @@ impl ControlState {
             let check_transport = pool.upstream.transport();
             self.transports.extend(pool.transport.iter().chain(check_transport).map(Arc::downgrade));
         }
-        let entry = GenerationEntry {
-            generation,
-            pools,
-            phase: Phase::Prepared,
-            is_superseded: false,
-            force_close_at: None,
-        };
-        app.generations.insert(config.generation, Box::new(entry));
-        app.share_logins();
-        Ok(())
+        Ok((generation, pools))
     }
 
     /// Returns the config generations of an app that may have requests or sessions, including removed ones.
@@ -543,9 +567,13 @@ impl ControlState {
         }
     }
 
+    fn overrides_of(&self, app: &str) -> Arc<TargetOverrides> {
+        self.overrides.get(app).cloned().unwrap_or_default()
+    }
+
     /// Recomputes the endpoints of an app's upstream pools, using the current target weights and allowed networks.
     fn update_pools(&self, app: &str, compiler: &Compiler<'_>) {
-        let overrides = self.overrides.get(app).cloned().unwrap_or_default();
+        let overrides = self.overrides_of(app);
         let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
         let mut pools: Vec<&Arc<RunningPool>> = entries.flat_map(|entry| &entry.pools).collect();
         pools.sort_by_key(|pool| Arc::as_ptr(pool));
@@ -736,7 +764,7 @@ impl ControlState {
             self.force_closes.extract_if(.., |scheduled| scheduled.at <= now)
         {
             metrics::drain_forced(&generation.config.app);
-            effects.push(Effect::ForceClose { generation: generation.uid });
+            effects.extend(generation.uids().map(|generation| Effect::ForceClose { generation }));
         }
         effects
     }

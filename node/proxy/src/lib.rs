@@ -64,8 +64,8 @@ mod traffic_shift;
 pub use flotilla_net::concern::Concern;
 
 pub use control::{
-    Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase, PortState,
-    PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
+    Amendment, Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase,
+    PortState, PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
 };
 pub use flotilla_net::{address::Address, certificate, config_files, metrics};
 pub use flotilla_rules::{domains, error::Maintenance, model};

@@ -55,6 +55,7 @@ use crate::{
     worker::{HandshakeLimits, WorkerShared, overload::Overload, watchdog::Watchdog},
 };
 
+mod amendment;
 mod reload;
 mod restrictions;
 mod targets;

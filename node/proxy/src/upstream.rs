@@ -421,7 +421,7 @@ impl TargetOverrides {
         self.weights.is_empty() && self.drained.is_empty()
     }
 
-    fn weight(&self, name: &str) -> Option<u32> {
+    pub(crate) fn weight(&self, name: &str) -> Option<u32> {
         if self.drained.contains(name) { Some(0) } else { self.weights.get(name).copied() }
     }
 }

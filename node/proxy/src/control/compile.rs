@@ -99,6 +99,8 @@ pub(crate) struct AppResources {
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
     pub(crate) overrides: Arc<TargetOverrides>,
+    /// The generation of the same number whose sessions and counters it takes over.
+    pub(crate) amended: Option<Arc<Generation>>,
 }
 
 /// A validated and compiled app configuration that has not been loaded into the proxy yet.
@@ -170,34 +172,9 @@ pub(crate) fn compile(
         access_rules,
         listener_filters,
         overrides,
+        amended,
     } = resources;
-    let running: Vec<Arc<RunningPool>> = config
-        .pools
-        .iter()
-        .map(|(name, pool)| -> Result<Arc<RunningPool>, String> {
-            let listen_addresses = own_ports(config, pool);
-            let is_same = |existing: &&Arc<RunningPool>| {
-                existing.name == *name
-                    && *existing.config == *pool
-                    && existing.upstream.listen_addresses() == listen_addresses
-                    && existing.upstream.protocol == upstream_protocol(config, name)
-            };
-            let same = existing.iter().find(is_same);
-            match same {
-                Some(same) => Ok(Arc::clone(same)),
-                None => {
-                    let exclusions = Exclusions { listen_addresses, membership: Arc::clone(&membership) };
-                    let old = existing.iter().rfind(|old| old.name == *name).map(|old| &*old.upstream);
-                    let running =
-                        Arc::new(start_pool(config, name, pool, exclusions, &overrides, old, compiler)?);
-                    if pool.upstream.warm > 0 {
-                        (compiler.preconnect)(Arc::downgrade(&running));
-                    }
-                    Ok(running)
-                }
-            }
-        })
-        .collect::<Result<_, _>>()?;
+    let running = start_pools(config, existing, &membership, &overrides, compiler)?;
     for filter in filters.iter().filter(|filter| filter.pending_target().is_some()) {
         let (filter, on_change) = (Arc::clone(filter), Arc::clone(&compiler.on_change));
         let notify = async move {
@@ -219,14 +196,22 @@ pub(crate) fn compile(
         transport: running.transport.clone(),
         task: Arc::downgrade(&running.task),
     });
+    let (users, stats) = match &amended {
+        Some(amended) => (Arc::clone(&amended.users), Arc::clone(&amended.stats)),
+        None => (
+            Arc::new(UserCount::new(compiler.workers)),
+            Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
+        ),
+    };
     let generation = Generation {
         uid,
+        earlier_uids: amended.iter().flat_map(|amended| amended.uids()).collect(),
         config: config.clone().with_pools(BTreeMap::new()),
         router: Arc::clone(router),
         sites: Arc::clone(sites),
         pools: pools.collect(),
-        users: Arc::new(UserCount::new(compiler.workers)),
-        stats: Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
+        users,
+        stats,
         connection_limit,
         membership,
         concurrency_limits,
@@ -240,6 +225,43 @@ pub(crate) fn compile(
         roots,
     };
     Ok((Arc::new(generation), running))
+}
+
+/// Returns the pools of `config`, and starts those that are not among `existing`.
+pub(super) fn start_pools(
+    config: &AppSettings,
+    existing: &[Arc<RunningPool>],
+    membership: &Arc<Membership>,
+    overrides: &Arc<TargetOverrides>,
+    compiler: &Compiler<'_>,
+) -> Result<Vec<Arc<RunningPool>>, String> {
+    config
+        .pools
+        .iter()
+        .map(|(name, pool)| -> Result<Arc<RunningPool>, String> {
+            let listen_addresses = own_ports(config, pool);
+            let is_same = |existing: &&Arc<RunningPool>| {
+                existing.name == *name
+                    && *existing.config == *pool
+                    && existing.upstream.listen_addresses() == listen_addresses
+                    && existing.upstream.protocol == upstream_protocol(config, name)
+            };
+            let same = existing.iter().find(is_same);
+            match same {
+                Some(same) => Ok(Arc::clone(same)),
+                None => {
+                    let exclusions = Exclusions { listen_addresses, membership: Arc::clone(membership) };
+                    let old = existing.iter().rfind(|old| old.name == *name).map(|old| &*old.upstream);
+                    let running =
+                        Arc::new(start_pool(config, name, pool, exclusions, overrides, old, compiler)?);
+                    if pool.upstream.warm > 0 {
+                        (compiler.preconnect)(Arc::downgrade(&running));
+                    }
+                    Ok(running)
+                }
+            }
+        })
+        .collect()
 }
 
 /// Returns the app's own listening addresses that a target of the pool might point to, which would create a forwarding

@@ -37,6 +37,8 @@ pub(crate) struct Generation {
     /// An id of this compiled version (generation) of an app's configuration, unique within the process. Two instances
     /// differ in this id even if they have the same app name and generation number.
     pub(crate) uid: u64,
+    /// The ids that it had before amendments, under which workers may still have sessions.
+    pub(crate) earlier_uids: Box<[u64]>,
     /// The app's settings without its pools, which are stored separately in compiled form. Removing
     /// them saves memory, because an empty `BTreeMap` allocates nothing, while one with a single entry allocates space
     /// for eleven.
@@ -68,6 +70,10 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
+    pub(crate) fn uids(&self) -> impl Iterator<Item = u64> {
+        self.earlier_uids.iter().copied().chain([self.uid])
+    }
+
     /// Lets this generation finish those logins of the app's `loaded` generations that it lacks, and no others.
     pub(crate) fn share_logins_of<'a>(&self, loaded: impl Iterator<Item = &'a Arc<Generation>>) {
         let is_own = |path: &str| {

@@ -101,7 +101,7 @@ impl Proxy {
     /// connections, are not affected.
     pub fn abort_in_flight(&self, app: &str) {
         let generations: Vec<u64> =
-            self.0.state().generations_in_use(app).map(|generation| generation.uid).collect();
+            self.0.state().generations_in_use(app).flat_map(|generation| generation.uids()).collect();
         for generation in generations {
             self.0.command_all(|| WorkerCommand::AbortGeneration { generation });
         }

@@ -16,6 +16,7 @@ mod peers;
 mod support;
 
 mod access;
+mod amendment;
 mod auth_state;
 mod balance;
 mod bans;
