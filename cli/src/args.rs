@@ -75,7 +75,7 @@ pub(crate) enum CliCommand {
   flotilla rollout status web --watch"
     )]
     Rollout(rollout::RolloutCommand),
-    /// Drain individual targets for maintenance and set their weights
+    /// Add, remove and replace targets, drain them for maintenance, and set their weights
     #[command(
         subcommand,
         after_help = "Examples:

@@ -165,6 +165,12 @@ pub enum Change {
         replicas: Option<Replicas>,
         if_version: Option<u64>,
     },
+    /// Replaces the specs of existing generations with ones that differ only in their targets.
+    AmendApp {
+        app: AppName,
+        if_version: u64,
+        specs: Vec<(GenerationId, AppSpec)>,
+    },
     /// Drains or undrains a target, or overrides its weight.
     SetTarget {
         app: AppName,

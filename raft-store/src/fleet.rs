@@ -19,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 use crate::{Change, Command, Rejection, Reply, RequestId, Transition};
 
 mod acme;
+mod amend;
 mod app;
 mod assignment;
 mod audit;
@@ -52,6 +53,7 @@ pub mod testing;
 mod token;
 
 pub use acme::{Authority, Challenge, Issuer, OpenOrder, Order, OrderChange};
+pub use amend::AppliedAs;
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};
 pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
@@ -318,6 +320,7 @@ impl Fleet {
             }
             Change::ApplyApps { apps } => self.apply_apps(at, apps, sync::Author::User),
             Change::SyncApps { apps } => self.apply_apps(at, apps, sync::Author::Sync),
+            Change::AmendApp { app, if_version, specs } => self.amend_app(at, app, *if_version, specs),
             Change::RestoreApps { apps } => self.restore_apps(at, apps),
             Change::Restore(change) => self.apply_restore(at, change),
             Change::DeleteApp { app, if_version } => self.delete_app(at, app, *if_version),

@@ -192,6 +192,7 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
         ("DELETE", "/v1/apps/web", Some(json!({ "ifVersion": 77 })), 409, "E0302"),
         ("DELETE", "/v1/apps/web/targets/a:80", Some(json!({ "pool": "none" })), 404, "E0311"),
         ("PUT", "/v1/apps/web/targets/a:80", Some(json!({ "pool": "none" })), 404, "E0311"),
+        ("PUT", "/v1/apps/web/targets", Some(json!({ "targets": ["a:80"], "pool": "none" })), 404, "E0311"),
         ("GET", "/v1/apps/none/targets/a:80/activity", None, 404, "E0301"),
         ("PUT", "/v1/apps", Some(json!({ "apps": [{ "spec": { "name": "Web" } }] })), 400, "E0702"),
         ("POST", "/v1/nodes/n9", Some(json!({ "action": "drain" })), 404, "E0304"),

@@ -8,6 +8,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::{
+    client::whoami,
     load::Load,
     origin::{Echo, Http},
     peers,
@@ -147,6 +148,47 @@ async fn an_undrain_during_a_canary_waits_only_for_the_nodes_that_have_the_targe
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn an_edit_during_a_canary_takes_effect_at_once_and_outlasts_its_promotion_or_abort() {
+    let (fleet, origins) = (TestFleet::start(PROGRAM, 3).await, ["a", "b", "c"].map(Echo::start));
+    let [a, b, c] = origins.each_ref().map(Echo::address);
+    let assert_served_by = async |name: &str| {
+        for node in 0..3 {
+            assert_eq!(whoami(fleet.node(node).port(8080)).await.unwrap(), name);
+        }
+    };
+    fleet.apply(&spec::app("web", "8080", &[a], "")).await.assert_exit(0);
+    for (old, (name, new), version, action) in [(a, ("b", b), 2, "abort"), (b, ("c", c), 4, "promote --full")]
+    {
+        let canary = format!(
+            "[[app]]\nname = 'web'\nlisten = [8080]\ntargets = ['{old}']\nrollout = {{ strategy = 'canary', auto_promote = false }}"
+        );
+        let file = fleet.file("canary.toml", &canary);
+        run(&fleet, 0, &format!("app apply -f {file} --no-wait")).await.assert_exit(0);
+        let closed = format!("{}:9", fleet.spare_address(0));
+        run(&fleet, 1, &format!("target set web {closed} --timeout 3s"))
+            .await
+            .assert_exit(1)
+            .assert_contains("E0313");
+        run(&fleet, 1, &format!("target remove web {old}")).await.assert_exit(1).assert_contains("E0312");
+        run(&fleet, 1, &format!("target set web {new}"))
+            .await
+            .assert_exit(0)
+            .assert_contains(&format!("{old} is idle"));
+        assert_served_by(name).await;
+
+        run(&fleet, 0, &format!("app apply -f {file} --if-version {version}")).await.assert_exit(5);
+        run(&fleet, 0, &format!("rollout {action} web --if-version {version}")).await.assert_exit(0);
+        eventually("the rollout ends", SOON, async || {
+            let described = run(&fleet, 0, "rollout status web -o json").await.json();
+            if described["items"][0]["finished"] == true { Ok(()) } else { Err(described) }
+        })
+        .await;
+        assert_served_by(name).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
     let (mut fleet, old, other) =
         (TestFleet::start(PROGRAM, 3).await, Echo::start("old"), Echo::start("other"));
@@ -275,7 +317,7 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
     let (leader, two) = (fleet.leader().await, two.address());
     let (follower, node) = ((leader + 1) % 3, fleet.node((leader + 2) % 3).name());
     let web = fleet.file("web.toml", &spec::app("web", r#""http:8080""#, &[one.address()], ""));
-    let issued = Cert::self_signed(&["a.test"]);
+    let (one, issued) = (one.address(), Cert::self_signed(&["a.test"]));
     let (cert, key) = (fleet.file("cert", &issued.pem()), fleet.file("key", &issued.key_pem()));
     let commands = format!(
         "app apply -f {web}
@@ -283,6 +325,8 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
          app maintenance web on
          app maintenance web on --message soon
          app maintenance web off
+         target set web {two}
+         target set web {one}
          target add web {two}
          target add web {two} --weight 5
          target weight web {two} 7

@@ -20,7 +20,7 @@ use crate::{
     humanize::printable,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a wait stays silent, and the time between two reports of what it waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -123,11 +123,16 @@ impl<'a> Wait<'a> {
         Ok(nodes.iter().any(|node| node.error.is_empty() && node.unhealthy.is_empty()))
     }
 
-    /// Fails if a target that has been removed stays in rotation, so that waiting is of no use.
-    pub(super) async fn require_out_of_rotation(&self, client: &Client) -> Result<(), Failure> {
+    /// Whether every node that responds still sends to the target.
+    pub(super) async fn is_in_rotation(&self, client: &Client) -> Result<bool, Failure> {
         let nodes = self.poll(client, false).await?.nodes;
         let mut responding = nodes.iter().filter(|node| node.error.is_empty()).peekable();
-        if responding.peek().is_none() || responding.any(|node| !node.in_rotation && !node.sticky) {
+        Ok(responding.peek().is_some() && responding.all(|node| node.in_rotation || node.sticky))
+    }
+
+    /// Fails if a target that has been removed stays in rotation, so that waiting is of no use.
+    pub(super) async fn require_out_of_rotation(&self, client: &Client) -> Result<(), Failure> {
+        if !self.is_in_rotation(client).await? {
             return Ok(());
         }
         let Self { app, target, .. } = self;

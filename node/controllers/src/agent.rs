@@ -5,7 +5,11 @@
 //! whenever the app changes in either, and does so for all apps periodically, so a missed event does no lasting harm.
 //! It acts only on state that the local Raft replica has applied, and needs neither a leader nor a quorum.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_proxy::{GenerationStatus, NodeSettings, Proxy};
 use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId};
@@ -39,6 +43,7 @@ use crate::{
 };
 
 mod acme_challenges;
+mod amend;
 pub(crate) mod awaited;
 mod claims;
 mod compile;
@@ -129,6 +134,7 @@ pub struct Agent {
     bundles: flotilla_bundle::Store,
     lending: Lending,
     records: GenerationRecords,
+    amendments: BTreeMap<GenerationKey, amend::PendingAmendment>,
     crash_journal: CrashJournal,
     /// When this node next checks whether a newly activated app configuration has served traffic for
     /// `rollout.min_healthy` without crashing the node; `None` if no configuration is still in that period.
@@ -194,6 +200,7 @@ impl Agent {
                 lending: Lending::new(),
                 secrets,
                 records: GenerationRecords::default(),
+                amendments: BTreeMap::new(),
                 crash_journal,
                 next_bake_end: None,
                 started: Instant::now(),
@@ -394,10 +401,14 @@ impl Agent {
     /// to the proxy, which keeps the digests only in memory.
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
-        for key in self.proxy.status().iter().filter_map(plan::key) {
+        for status in self.proxy.status() {
+            let Some(key) = plan::key(&status) else { continue };
             let Ok(compiling) = self.compile(&fleet, key.clone()).await else { continue };
+            // Its targets may have been edited since it was loaded. With an unknown spec, it is amended.
+            let unknown = plan::CompiledDigests { spec: [0; 32], proxy: status.digest };
+            let digests = compiling.await.result.ok().map(|(_, digests)| digests);
             self.records.get_or_default(key).runtime.compiled =
-                compiling.await.result.ok().map(|(_, digests)| digests);
+                digests.map(|digests| if digests.proxy == status.digest { digests } else { unknown });
         }
     }
 
@@ -488,6 +499,7 @@ impl Agent {
             self.desired(fleet, apps).into_iter().filter(|(key, _)| may_try(key)).collect();
         self.wait_for_certificates(fleet, apps, &mut desired);
         self.adopt_inherited(fleet, &desired, apps).await;
+        self.amend(fleet, apps, &desired).await;
         self.premature.retain(|(app, _)| !apps.contains(app));
         let to_serve = desired.iter().filter(|(_, assignment)| assignment.desired == Desired::Serve);
         let premature: Vec<_> =

@@ -8,7 +8,7 @@ use super::{
     DecodeError, corrupt, fleet, read_app_name, read_app_spec, read_json, required, restore, write_json,
 };
 use crate::{
-    ApplyApp, Batch, Change, ClusterId, Command, IssuanceChange, NodeId, RequestId, RestoreApp,
+    ApplyApp, Batch, Change, ClusterId, Command, GenerationId, IssuanceChange, NodeId, RequestId, RestoreApp,
     TargetOverride, Timestamp, WallClockOffset, fleet::migration,
 };
 
@@ -133,6 +133,16 @@ impl From<&Change> for wire::Change {
             Change::PurgeCache(purge) => Self::PurgeCache(write_json(purge)),
             Change::ApplyApps { apps } => Self::ApplyApps(write_apps(apps)),
             Change::SyncApps { apps } => Self::SyncApps(write_apps(apps)),
+            Change::AmendApp { app, if_version, specs } => {
+                let specs = specs
+                    .iter()
+                    .map(|(id, spec)| wire::AmendedSpec { generation: id.0, spec: spec.to_stored() });
+                Self::AmendApp(wire::AmendApp {
+                    app: app.to_string(),
+                    if_version: *if_version,
+                    specs: specs.collect(),
+                })
+            }
             Change::RestoreApps { apps } => {
                 Self::RestoreApps(wire::RestoreApps { apps: apps.iter().map(Into::into).collect() })
             }
@@ -230,6 +240,12 @@ impl TryFrom<wire::Change> for Change {
             },
             wire::Change::ApplyApps(apply) => Self::ApplyApps { apps: read_apps(apply)? },
             wire::Change::SyncApps(apply) => Self::SyncApps { apps: read_apps(apply)? },
+            wire::Change::AmendApp(wire::AmendApp { app, if_version, specs }) => {
+                let specs =
+                    specs.iter().map(|it| Ok((GenerationId(it.generation), read_app_spec(&it.spec)?)));
+                let specs = specs.collect::<Result<_, DecodeError>>()?;
+                Self::AmendApp { app: read_app_name(&app)?, if_version, specs }
+            }
             wire::Change::RestoreApps(restore) => {
                 let apps = restore.apps.into_iter().map(TryInto::try_into);
                 Self::RestoreApps { apps: apps.collect::<Result<_, _>>()? }

@@ -16,10 +16,10 @@ use super::{
     restore, write_json,
 };
 use crate::{
-    Absence, App, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest, Controller,
-    Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, PortReservations,
-    Promotion, Rollout, RolloutState, Scale, ScaledBy, StopReason, SyncState, TargetSetting, Timestamp,
-    VoterPreference, WallClockOffset,
+    Absence, App, AppliedAs, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest,
+    Controller, Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId,
+    PortReservations, Promotion, Rollout, RolloutState, Scale, ScaledBy, StopReason, SyncState,
+    TargetSetting, Timestamp, VoterPreference, WallClockOffset,
     fleet::{migration, sync::FileDigest},
 };
 
@@ -232,6 +232,11 @@ pub(crate) mod wire {
         pub(crate) rolled_back_to: Option<u64>,
         #[prost(enumeration = "RolloutState", optional, tag = "5")]
         pub(crate) outcome: Option<i32>,
+        /// The number and the digest that an amended version was applied with.
+        #[prost(uint64, optional, tag = "6")]
+        pub(crate) applied_version: Option<u64>,
+        #[prost(fixed64, tag = "7")]
+        pub(crate) applied_digest: u64,
         /// App spec as canonical JSON. Present in an entry of the app's version history only if no stored config
         /// generation holds that spec.
         #[prost(bytes = "vec", optional, tag = "60")]
@@ -606,6 +611,8 @@ pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {
             Cause::RolledBackTo { version } => Some(version),
         },
         outcome: entry.outcome.map(|outcome| wire::RolloutState::from(outcome).into()),
+        applied_version: entry.applied_as.map(|applied| applied.version),
+        applied_digest: entry.applied_as.map_or(0, |applied| applied.digest.0),
         spec: (entry.generation == GenerationId(0)).then(|| entry.spec.to_stored()),
     }
 }
@@ -626,6 +633,9 @@ pub(super) fn read_history(
         time: Timestamp(entry.time),
         cause: entry.rolled_back_to.map_or(Cause::Applied, |version| Cause::RolledBackTo { version }),
         outcome: entry.outcome.map(read_rollout_state).transpose()?,
+        applied_as: entry
+            .applied_version
+            .map(|version| AppliedAs { version, digest: FileDigest(entry.applied_digest) }),
     })
 }
 

@@ -53,6 +53,10 @@ impl Change {
                 base.replaces(apps.iter().map(|app| &app.apply.spec.name)).owns_apps(TeamEffect::Put)
             }
             Self::Rollback { app, .. } => base.replaces([app]).owns_apps(TeamEffect::Apply),
+            Self::AmendApp { app, .. } => Properties {
+                in_team: Some(TeamEffect::Apply(vec![Object::App(app.clone())])),
+                ..base.app(app)
+            },
             Self::DeleteApp { app, .. } => base.replaces([app]),
             Self::Steer { app, .. }
             | Self::ScaleApp { app, .. }
@@ -185,6 +189,7 @@ impl Fleet {
             Change::Restore(RestoreChange::PrependVersion { entry }) => {
                 format!("restore version {} of {}", entry.version, entry.spec.name)
             }
+            Change::AmendApp { app, .. } => format!("edit the targets of {app}"),
             Change::DeleteApp { app, .. } => format!("delete {app}"),
             Change::Rollback { app, to, .. } => match to {
                 Some(version) => format!("roll {app} back to version {version}"),

@@ -12,8 +12,8 @@ use flotilla_spec::{AppName, AppSpec};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    APPS_MAX, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object, Rollout,
-    RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp, assignment::stale,
+    APPS_MAX, AppliedAs, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object,
+    Rollout, RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp, assignment::stale,
     port::PortClaims, sync::Author,
 };
 use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
@@ -57,6 +57,8 @@ pub struct HistoryEntry {
     pub cause: Cause,
     /// How the rollout of this version ended; `None` while it is in progress.
     pub outcome: Option<RolloutState>,
+    /// Set if its targets were edited while it was the latest version.
+    pub applied_as: Option<AppliedAs>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +67,7 @@ pub enum Cause {
     RolledBackTo { version: u64 },
 }
 
-/// One version of an app's spec as nodes run it. It is immutable except for `state`: changing the app creates a new
-/// generation.
+/// One version of an app's spec as nodes run it. Only its `state` changes, and its targets by an amendment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Generation {
     pub spec: Arc<AppSpec>,
@@ -373,6 +374,7 @@ impl Fleet {
             time: at.wall_time,
             cause: proposal.cause.clone(),
             outcome: None,
+            applied_as: None,
         });
         self.trim_history(&mut history);
 
@@ -531,7 +533,9 @@ impl App {
     /// Looks up a version in an app's version history; `None` selects the version before the latest.
     pub fn find_version(&self, version: Option<u64>) -> Option<&HistoryEntry> {
         match version {
-            Some(version) => self.history.iter().find(|entry| entry.version == version),
+            Some(version) => {
+                self.history.iter().find(|entry| (entry.first_version()..=entry.version).contains(&version))
+            }
             None => self.history.iter().rev().nth(1),
         }
     }

@@ -40,7 +40,7 @@ impl Fleet {
             let Some(first) = first else { return false };
             let mut steps = new.history.iter().zip(new.history.iter().skip(1)).skip(first.saturating_sub(1));
             new.history[first].version <= old.version
-                || steps.any(|(one, next)| next.version > one.version + 1)
+                || steps.any(|(one, next)| next.first_version() > one.version + 1)
         };
         changed_keys(&before.apps, &self.apps).filter(has_ended).cloned().collect()
     }

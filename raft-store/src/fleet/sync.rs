@@ -46,7 +46,7 @@ impl Fleet {
     /// The app's sync state, including the outcome of its latest rollout.
     pub fn sync_state(&self, app: &App) -> Option<SyncState> {
         let SyncState { sent, held } = app.sync?;
-        let is_rolled_back = held || self.has_failed_apply(app) && FileDigest::of(&app.spec) == sent;
+        let is_rolled_back = held || self.has_failed_apply(app) && app.applied_digest() == sent;
         Some(SyncState { sent, held: is_rolled_back && FileDigest::of(self.current_spec(app)) != sent })
     }
 

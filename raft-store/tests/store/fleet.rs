@@ -2,6 +2,7 @@
 
 #![allow(clippy::cast_possible_truncation, reason = "tests")]
 
+mod amend;
 mod apply;
 mod arbitrary;
 mod codec;

@@ -9,16 +9,16 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::{NodeSettings, Proxy};
+use flotilla_proxy::{Compiled, NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, Traffic};
 use flotilla_spec::AppName;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
 use super::{
     GenerationKey,
     domains::{Records, Rerouted},
-    translate,
+    plan, translate,
     wasm_modules::ModuleCache,
 };
 use crate::{bundles::lending::Lending, config::Config, security::DecryptedSecrets};
@@ -30,6 +30,9 @@ const WARM_UP_MAX: Duration = Duration::from_secs(2);
 /// How often a draining proxy process checks whether the upstream targets of a paused app are available, after it has
 /// loaded a newer configuration for that app.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long such a process waits for edited targets to pass their checks. Afterwards it keeps the old ones.
+const AMENDMENT_MAX: Duration = Duration::from_secs(10);
 
 /// Keeps paused apps up to date in a proxy process that is draining its connections. It switches each paused app to the
 /// config generation that the cluster has rolled out since the drain began, so that the app's queued requests go to the
@@ -77,7 +80,7 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Applies what has changed since `before`: secrets, drains, weights, lenders and versions.
+    /// Applies what has changed since `before`: secrets, drains, weights, lenders, targets and versions.
     pub async fn follow(
         &mut self,
         before: &LastKnownGood,
@@ -88,6 +91,22 @@ impl PausedAppUpdater {
         self.lending.publish(fleet, me, &self.settings, &self.proxy);
         let (this, mut switches) = (&*self, Vec::new());
         let loaded = self.proxy.apps();
+        let amended = self
+            .proxy
+            .status()
+            .iter()
+            .filter_map(plan::key)
+            .filter(|key| {
+                let [old, new] =
+                    [&before.fleet, fleet].map(|fleet| fleet.generations.get(key).map(|it| it.digest));
+                old.zip(new).is_some_and(|(old, new)| old != new)
+            })
+            .collect::<Vec<_>>();
+        let amendments = amended.into_iter().map(|(app, generation)| async move {
+            if let Err(error) = this.amend(fleet, me, &app, generation).await {
+                error!(%app, %generation, error = format!("{error:#}"), "failed to change the targets for idle connections");
+            }
+        });
         for (app, _) in loaded.iter().filter_map(|app| fleet.apps.get_key_value(&AppName::parse(app).ok()?)) {
             apply_target_weights(&self.proxy, fleet, app);
             if let Some((old, new)) =
@@ -102,6 +121,7 @@ impl PausedAppUpdater {
                 });
             }
         }
+        futures_util::future::join_all(amendments).await;
         futures_util::future::join_all(switches).await;
     }
 
@@ -112,13 +132,13 @@ impl PausedAppUpdater {
             .set_records(Rerouted { apps, at_reload: Records::new(at_reload, &self.secrets) });
     }
 
-    async fn switch(
+    async fn compile(
         &self,
         fleet: &Fleet,
         me: NodeId,
         app: &AppName,
         generation: GenerationId,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Compiled> {
         let assignment = fleet.assignment(me, app, generation);
         let ports = &assignment.context("the generation is not assigned to this node")?.ports;
         let spec = &fleet.generation(app, generation)?.spec;
@@ -126,11 +146,36 @@ impl PausedAppUpdater {
         let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
         let resolve = translate::resolver(fleet, spec, generation, &self.settings, ports, code);
         let proxy = self.proxy.clone();
-        let started = Instant::now();
-        let prepare = move || {
-            let compiled = proxy.compile_app(resolve())?;
-            proxy.prepare_remaining(&compiled).map(|()| compiled)
+        Ok(tokio::task::spawn_blocking(move || proxy.compile_app(resolve())).await??)
+    }
+
+    async fn amend(
+        &self,
+        fleet: &Fleet,
+        me: NodeId,
+        app: &AppName,
+        generation: GenerationId,
+    ) -> anyhow::Result<()> {
+        let mut amendment = self.proxy.begin_amendment(self.compile(fleet, me, app, generation).await?)?;
+        let amended = async {
+            while !self.proxy.try_amend(&mut amendment)? {
+                sleep(WARM_UP_INTERVAL).await;
+            }
+            anyhow::Ok(())
         };
+        timeout(AMENDMENT_MAX, amended).await.context("the new targets fail their checks")?
+    }
+
+    async fn switch(
+        &self,
+        fleet: &Fleet,
+        me: NodeId,
+        app: &AppName,
+        generation: GenerationId,
+    ) -> anyhow::Result<()> {
+        let (proxy, started) = (self.proxy.clone(), Instant::now());
+        let compiled = self.compile(fleet, me, app, generation).await?;
+        let prepare = move || proxy.prepare_remaining(&compiled).map(|()| compiled);
         let compiled = tokio::task::spawn_blocking(prepare).await??;
         // A paused app may resume at any moment, and must not use its old targets then.
         if self.proxy.is_suspended(app.as_str()) {

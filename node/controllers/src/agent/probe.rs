@@ -252,7 +252,14 @@ async fn probe_loop(
     while is_early() && started.elapsed() < probe.interval {
         tokio::time::sleep(FIRST_RUN_POLL).await;
     }
+    let mut probed = None;
     loop {
+        // A listener keeps the targets that the generation had when it was opened.
+        let loaded = proxy.status_of([key.0.as_str()]).into_iter().find(|one| one.generation == key.1.0);
+        let digest = loaded.map(|one| one.digest);
+        if std::mem::replace(&mut probed, digest) != digest {
+            listener = None;
+        }
         let result = {
             let _permit = permits.acquire().await;
             run_once(proxy, settings, key, probe, &mut listener).await

@@ -212,6 +212,27 @@ async fn the_serving_digest_is_reported_and_drift_is_repaired_and_counted() {
 }
 
 #[tokio::test]
+async fn edited_targets_reach_a_serving_generation_and_its_probes() {
+    let (mut node, old, new) = (Node::start(), Origin::start().await, Origin::start().await);
+    let key = node.app(&old, PROBES);
+    node.wait_until("ready", &key, |report| report.readiness == Readiness::Ready).await;
+    node.assign_serve(&key);
+    node.wait_until("serving", &key, |report| report.readiness == Readiness::Serving).await;
+
+    new.set_status(418);
+    let targets = vec![flotilla_spec::Target::new(new.address.to_string(), 100)];
+    let specs = vec![(key.1, AppSpec { targets, ..AppSpec::clone(&node.fleet.generations[&key].spec) })];
+    node.apply(Change::AmendApp { app: key.0.clone(), if_version: 1, specs });
+    let digest = node.fleet.generations[&key].digest;
+    node.wait_until("the new target is probed", &key, |report| {
+        let has_failed =
+            report.probes.iter().any(|probe| probe.error.as_deref() == Some("HTTP 418, expected 200"));
+        report.readiness == Readiness::Serving && report.digest == digest && has_failed
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn an_agent_that_takes_over_serves_with_the_current_credentials() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let (mut node, origin, keys) =

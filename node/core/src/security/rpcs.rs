@@ -42,6 +42,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         RpcMethod::FleetSetTarget => per_team(Deployer).http(Post, "/v1/apps/{app}/targets/{target}"),
         RpcMethod::TargetsAddTarget => per_team(Deployer).http(Put, "/v1/apps/{app}/targets/{target}"),
         RpcMethod::TargetsRemoveTarget => per_team(Deployer).http(Delete, "/v1/apps/{app}/targets/{target}"),
+        RpcMethod::TargetsSetTargets => per_team(Deployer).local().http(Put, "/v1/apps/{app}/targets"),
         RpcMethod::TargetsGetTargetActivity => {
             per_team(Viewer).http(Get, "/v1/apps/{app}/targets/{target}/activity")
         }

@@ -1,20 +1,23 @@
-//! The `Targets` gRPC service, with which deploy scripts add, remove and observe single targets.
+//! The `Targets` gRPC service, with which deploy scripts edit and observe the targets of an app.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
-use flotilla_raft_store::{App, Change, Fleet, TargetOverride, all_targets_of};
+use flotilla_api::v1::{self, app_changed, targets_client::TargetsClient, targets_server::Targets};
+use flotilla_raft_store::{
+    App, AppChanged, Change, Fleet, GenerationId, Outcome, TargetOverride, all_targets_of,
+};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{
     sync::MutexGuard,
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
+use self::edit::{Edited, is_rolling_out};
 use super::{
     apply,
-    caller_context::CallerContext,
-    fleet::{app_name, find_app},
+    caller_context::{Authorization, CallerContext},
+    fleet::{app_name, clone_request},
     forward::on_leader,
 };
 use crate::{
@@ -22,15 +25,19 @@ use crate::{
         context::{ControlPlane, NodeContext},
         migration,
     },
-    error::{rejected, status},
+    coordinator::pace,
+    error::rejected,
 };
 
 mod activity;
+mod amend;
 mod edit;
 pub(super) mod overrides;
+mod trial;
 
-/// How long an edit waits for another rollout of its app, unless the request says otherwise.
-const WAIT_DEFAULT: Duration = Duration::from_secs(600);
+/// How long the removal of a last target waits for an expedited rollout, which may be that of its replacement. It is
+/// refused afterwards.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(5);
 /// How long a change of a target waits for earlier entries. Without a quorum it fails afterwards.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFLICT: &str = "E0302";
@@ -49,20 +56,10 @@ impl Targets for Service {
         let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
+        let resets = override_resets(&caller.fleet(), &app, std::slice::from_ref(&request.target));
         let adding = caller.named(format!("add target {} to {app}", request.target));
-        let edit = |app: &App| edit::add(&app.spec, &request);
-        let (before, changed) = self.apply(&adding, &app, request.wait_ms, edit).await?;
-        // An override outlasts the removal of its target, and is not meant for a new server at the same address.
-        let is_new = all_targets_of(&before.spec).all(|(_, target)| target.address != request.target);
-        let old = before.targets.get(&request.target).copied().filter(|_| is_new).unwrap_or_default();
-        let resets = [
-            old.weight.and(Some(TargetOverride::Weigh(None))),
-            old.drained.and(Some(TargetOverride::Undrain)),
-        ];
-        for order in resets.into_iter().flatten() {
-            let reset = Change::SetTarget { app: app.clone(), target: request.target.clone(), order };
-            caller.propose(None, reset).await?.map_err(|rejection| rejected(&rejection))?;
-        }
+        let changed = self.apply(&adding, &app, |app| edit::add(&app.spec, &request)).await?;
+        propose_all(&caller, resets).await?;
         Ok(Response::new(changed))
     }
 
@@ -75,8 +72,27 @@ impl Targets for Service {
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
         let caller = caller.named(format!("remove target {} from {app}", request.target));
-        let edit = |app: &App| edit::remove(app, &request);
-        let (_, changed) = self.apply(&caller, &app, request.wait_ms, edit).await?;
+        self.apply(&caller, &app, |app| edit::remove(app, &request)).await.map(Response::new)
+    }
+
+    async fn set_targets(
+        &self,
+        request: Request<v1::SetTargetsRequest>,
+    ) -> Result<Response<v1::AppChanged>, Status> {
+        migration::check_may_apply(&self.shared)?;
+        if request.get_ref().check_only {
+            let caller = CallerContext::new(self.shared.control_plane()?, &request);
+            trial::on_this_node(&self.shared, &caller, request.get_ref()).await?;
+            return Ok(Response::new(v1::AppChanged::default()));
+        }
+        let copy = clone_request(&request);
+        let (caller, request) = on_leader!(self, request, TargetsClient::new, set_targets);
+        trial::on_all_nodes(&self.shared, &caller, copy).await?;
+        let app = app_name(&request.app)?;
+        let resets = override_resets(&caller.fleet(), &app, &request.targets);
+        let setting = caller.named(format!("set the targets of {app} to {}", request.targets.join(", ")));
+        let changed = self.apply(&setting, &app, |app| edit::set(app, &request)).await?;
+        propose_all(&caller, resets).await?;
         Ok(Response::new(changed))
     }
 
@@ -89,45 +105,103 @@ impl Targets for Service {
 }
 
 impl Service {
-    /// Applies an edit of the spec that is in effect, and also returns the app as it was. Edits take turns: one that
-    /// replaced an unfinished rollout would share its failure, or be rolled back with it.
+    /// Commits an edit: during a rollout as an amendment of its versions, and otherwise as a new version.
     async fn apply(
         &self,
         caller: &CallerContext,
         name: &AppName,
-        wait_ms: Option<u32>,
         edit: impl Fn(&App) -> Result<AppSpec, Status>,
-    ) -> Result<(App, v1::AppChanged), Status> {
-        let deadline = Instant::now() + wait_ms.map_or(WAIT_DEFAULT, |ms| Duration::from_millis(ms.into()));
-        let mut updates = caller.replica().fleet.clone();
+    ) -> Result<v1::AppChanged, Status> {
+        let (deadline, mut updates) = (Instant::now() + REPLACEMENT_WAIT, caller.replica().fleet.clone());
+        let is_expediting =
+            |fleet: &Fleet| fleet.candidate(name).is_some_and(|(id, _)| pace::is_expedited(fleet, name, id));
         loop {
             let turn = take_turn(&caller.control).await;
             let fleet = caller.fleet();
-            let stored = find_app(&fleet, name)?;
-            if stored.deleted {
-                return Err(rejected(&flotilla_raft_store::Rejection::NoSuchApp { app: name.clone() }));
-            }
-            let app = App { spec: Arc::clone(fleet.current_spec(&stored)), ..App::clone(&stored) };
-            let spec = edit(&app)?;
-            if spec == *app.spec {
-                return Ok((app, unchanged(&fleet, &stored)));
-            }
-            if is_rolling_out(&fleet, name) {
-                drop(turn);
-                let is_over = updates.wait_for(|fleet| !is_rolling_out(fleet, name));
-                if !timeout_at(deadline, is_over).await.is_ok_and(|fleet| fleet.is_ok()) {
-                    let message = format!("version {} of {name} is still rolling out", app.version);
-                    let help = "nothing was changed; try again when `flotilla rollout status` shows that it has ended";
-                    return Err(status(Code::Aborted, &message, CONFLICT, help));
+            let app = fleet.live_app(name).map_err(|rejection| rejected(&rejection))?;
+            let result = match edit::in_all_versions(&fleet, app, &edit) {
+                Err(error) => Err(error),
+                Ok(versions) if versions.is_empty() => Ok(unchanged(&fleet, app)),
+                Ok(versions) if is_rolling_out(&fleet, app) => {
+                    amend::commit(caller, &fleet, app, versions).await
                 }
-                continue;
-            }
-            match apply::commit_edit(&self.shared, caller, &app, spec).await {
-                Err(error) if error.metadata().get("flotilla-code").is_some_and(|code| code == CONFLICT) => {}
-                result => return Ok((app, result?.pop().unwrap_or_default())),
+                Ok(mut versions) => self.roll_out(caller, app, versions.remove(0)).await,
+            };
+            drop(turn);
+            match result {
+                Err(error) if has_code(&error, CONFLICT) => {}
+                Err(error) if has_code(&error, edit::LAST_TARGET) && is_expediting(&fleet) => {
+                    let has_ended = updates.wait_for(|fleet| !is_expediting(fleet));
+                    if !timeout_at(deadline, has_ended).await.is_ok_and(|fleet| fleet.is_ok()) {
+                        return Err(error);
+                    }
+                }
+                result => return result,
             }
         }
     }
+
+    async fn roll_out(
+        &self,
+        caller: &CallerContext,
+        app: &App,
+        version: Edited,
+    ) -> Result<v1::AppChanged, Status> {
+        let current = App { spec: version.before, ..app.clone() };
+        let changed = apply::commit_edit(&self.shared, caller, &current, version.after).await?;
+        let changed = changed.into_iter().next().unwrap_or_default();
+        let staged = AppChanged {
+            app: app.spec.name.clone(),
+            outcome: Outcome::Changed,
+            version: changed.version,
+            generation: GenerationId(changed.generation),
+        };
+        let promotion = pace::expedite(&caller.fleet(), &staged);
+        if let Some(promotion) = promotion {
+            // A rejection means that the rollout has ended in the meantime.
+            drop(caller.replica().propose(None, promotion).await?);
+        }
+        Ok(changed)
+    }
+}
+
+/// Checks that each edited spec is valid, and that the caller may apply it.
+fn admit(caller: &CallerContext, versions: &[Edited]) -> Result<Authorization, Status> {
+    versions.iter().try_for_each(Edited::validate)?;
+    let name = versions.first().map_or("an app", |version| version.after.name.as_str());
+    caller.authorize(&format!("change {name}"), |scope, fleet| {
+        versions.iter().try_for_each(|version| scope.check_apply(fleet, &[&version.after]))
+    })
+}
+
+/// An override outlasts the removal of its target, and is not meant for a new server at the same address.
+fn override_resets(fleet: &Fleet, name: &AppName, added: &[String]) -> Vec<Change> {
+    let Ok(app) = fleet.live_app(name) else { return Vec::new() };
+    let listed = || edit::versions(fleet, app).flat_map(|(_, spec)| all_targets_of(spec));
+    let new = added.iter().filter(|address| listed().all(|(_, target)| target.address != **address));
+    let resets = new.filter_map(|address| app.targets.get_key_value(address)).flat_map(|(target, old)| {
+        let orders = [
+            old.weight.and(Some(TargetOverride::Weigh(None))),
+            old.drained.and(Some(TargetOverride::Undrain)),
+        ];
+        orders.into_iter().flatten().map(move |order| Change::SetTarget {
+            app: name.clone(),
+            target: target.clone(),
+            order,
+        })
+    });
+    resets.collect()
+}
+
+async fn propose_all(caller: &CallerContext, changes: Vec<Change>) -> Result<(), Status> {
+    for change in changes {
+        caller.propose(None, change).await?.map_err(|rejection| rejected(&rejection))?;
+    }
+    Ok(())
+}
+
+fn has_code(error: &Status, code: &str) -> bool {
+    error.metadata().get("flotilla-code").is_some_and(|found| found == code)
 }
 
 /// Makes the last-target guard atomic: until the result is dropped, the fleet has every earlier change of a target, also
@@ -147,18 +221,14 @@ pub(super) async fn take_turn(control: &ControlPlane) -> MutexGuard<'_, ()> {
     turn
 }
 
-fn is_rolling_out(fleet: &Fleet, app: &AppName) -> bool {
-    fleet.newest_rollout(app).is_some_and(|(_, rollout)| !rollout.state.is_finished())
-}
-
 fn unchanged(fleet: &Fleet, app: &App) -> v1::AppChanged {
     let generation = fleet.current_generation(app);
     let entry = app.history.iter().find(|entry| entry.generation == generation);
     v1::AppChanged {
         app: app.spec.name.to_string(),
-        outcome: Outcome::Unchanged.into(),
+        outcome: app_changed::Outcome::Unchanged.into(),
         version: entry.map_or(app.version, |entry| entry.version),
-        generation: generation.0,
+        generation: if is_rolling_out(fleet, app) { 0 } else { generation.0 },
         warnings: Vec::new(),
     }
 }

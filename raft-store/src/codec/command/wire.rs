@@ -22,7 +22,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -100,6 +100,8 @@ pub(crate) enum Change {
     SetTarget(SetTarget),
     #[prost(message, tag = "121")]
     SetServingTarget(SetTarget),
+    #[prost(message, tag = "125")]
+    AmendApp(AmendApp),
     /// A purge of the HTTP caches (`CachePurge`), as JSON.
     #[prost(bytes = "vec", tag = "140")]
     PurgeCache(Vec<u8>),
@@ -188,7 +190,7 @@ pub(crate) struct InTeam {
     pub(crate) authorized_at: u64,
     /// The change to the cluster state that this Raft command makes on behalf of a team. Only the kinds of change that
     /// can be scoped to a team are decoded.
-    #[prost(oneof = "Change", tags = "7, 9, 15, 42, 60, 130")]
+    #[prost(oneof = "Change", tags = "7, 9, 15, 42, 60, 125, 130")]
     pub(crate) change: Option<Change>,
 }
 
@@ -198,7 +200,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -421,6 +423,25 @@ pub(crate) struct SetAvailability {
     pub(crate) node: u64,
     #[prost(enumeration = "Availability", tag = "2")]
     pub(crate) availability: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct AmendApp {
+    #[prost(string, tag = "1")]
+    pub(crate) app: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) if_version: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) specs: Vec<AmendedSpec>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct AmendedSpec {
+    #[prost(uint64, tag = "1")]
+    pub(crate) generation: u64,
+    /// App spec as canonical JSON.
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) spec: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -25,7 +25,7 @@ impl Form {
     pub(super) fn of(change: &Change) -> Self {
         match change {
             Change::By { change, .. } | Change::InTeam { change, .. } => Self::of(change),
-            Change::ApplyApps { .. } | Change::SyncApps { .. } => Self::Apply,
+            Change::ApplyApps { .. } | Change::SyncApps { .. } | Change::AmendApp { .. } => Self::Apply,
             Change::Finalize => Self::Finalize,
             Change::RestoreApps { .. }
             | Change::Restore(RestoreChange::DeferBalancer { .. } | RestoreChange::PrependVersion { .. }) => {

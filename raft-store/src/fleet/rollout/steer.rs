@@ -14,8 +14,10 @@ impl Fleet {
         if_version: Option<u64>,
         action: RolloutAction,
     ) -> Result<(), Rejection> {
-        self.live_app(app)?;
-        self.check_version(app, if_version)?;
+        // An edit of targets gives the latest version a new number, but it is the same rollout.
+        let record = self.live_app(app)?;
+        let renumbered = if_version.and_then(|version| Some(record.find_version(Some(version))?.version));
+        self.check_version(app, renumbered.or(if_version))?;
         let reject = |reason: &str| Err(Rejection::CannotSteer { app: app.clone(), why: reason.to_owned() });
         let Some((newest, rollout)) = self.newest_rollout(app) else { return reject("it has no rollout") };
         let (from, has_failed) = (rollout.from, self.has_failed(app, newest));

@@ -323,6 +323,7 @@ pub(crate) fn history_of(spec: &AppSpec, count: u64) -> Vec<HistoryEntry> {
         time: Timestamp(version),
         cause: if version == 2 { Cause::RolledBackTo { version: 1 } } else { Cause::Applied },
         outcome: Some(RolloutState::Completed),
+        applied_as: None,
     };
     (1..=count).map(entry).collect()
 }
@@ -360,6 +361,9 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         4 => vec(apply(), 0..3).prop_map(|apps| Change::ApplyApps { apps }),
         2 => vec(apply(), 0..3).prop_map(|apps| Change::SyncApps { apps }),
+        2 => (arbitrary_spec(), 0..4_u64, 0..40_u64).prop_map(|(spec, if_version, generation)| {
+            Change::AmendApp { app: spec.name.clone(), if_version, specs: vec![(GenerationId(generation), spec)] }
+        }),
         1 => Just(Change::Finalize),
         1 => vec(restore, 0..2).prop_map(|apps| Change::RestoreApps { apps }),
         1 => arbitrary_spec().prop_map(|spec| {
@@ -488,6 +492,7 @@ impl Intent {
                 });
                 Change::RestoreApps { apps: adapted.collect() }
             }
+            Change::AmendApp { app, .. } => amendment_of(fleet, app, &format!("added:{}", second % 3 + 1)),
             Change::Rollback { app, .. } => {
                 Change::Rollback { app: app.clone(), to: None, if_version: None, placed: members }
             }
@@ -509,6 +514,27 @@ impl Intent {
             }
             other => other.clone(),
         }
+    }
+}
+
+/// Adds a target to the versions of an app that are in use.
+pub(crate) fn amendment_of(fleet: &Fleet, app: &AppName, target: &str) -> Change {
+    let record = fleet.apps.get(app);
+    let in_use = fleet.generations_of(app).filter(|(id, generation)| {
+        let is_newest = record.is_some_and(|record| record.wanted == *id);
+        let is_candidate = fleet.candidate(app).is_some_and(|(candidate, _)| candidate == *id);
+        generation.state <= GenerationState::Serving || is_newest || is_candidate
+    });
+    let specs = in_use.map(|(id, generation)| {
+        let mut spec = AppSpec::clone(&generation.spec);
+        spec.targets.retain(|other| other.address != target);
+        spec.targets.push(Target::new(target, 100));
+        (id, spec)
+    });
+    Change::AmendApp {
+        app: app.clone(),
+        if_version: record.map_or(0, |it| it.version),
+        specs: specs.collect(),
     }
 }
 

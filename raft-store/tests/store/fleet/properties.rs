@@ -141,7 +141,7 @@ proptest! {
         new in vec(arbitrary_intent(), 1..60),
     ) {
         let command = |fleet: &Fleet, change| Command { request: None, time: fleet.time, change };
-        let in_previous_release = |intent: &&Intent| !matches!(intent.change, Change::SyncApps { .. });
+        let in_previous_release = |intent: &&Intent| !matches!(intent.change, Change::SyncApps { .. } | Change::AmendApp { .. });
         let mut first = build_fleet(&Vec::from_iter(old.iter().filter(in_previous_release).cloned()));
         for (node, member) in first.members.clone() {
             let member = Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..Member::clone(&member) };
@@ -162,7 +162,8 @@ proptest! {
                 let _result = step(&mut first, &mut second, index, &entry)?;
             }
             prop_assert_eq!(&codec::decode_fleet(&codec::encode_fleet(&first)).unwrap(), &first);
-            let has_applied = proposed.change.applied_apps().is_some() && first.finalized().apps != before.finalized().apps;
+            let is_apply = proposed.change.applied_apps().is_some() || matches!(proposed.change, Change::AmendApp { .. });
+            let has_applied = is_apply && first.finalized().apps != before.finalized().apps;
             let may_finalize = before.outdated_members().is_empty() && (has_applied || proposed.change == Change::Finalize);
             prop_assert_eq!(first.is_finalized(), before.is_finalized() || may_finalize, "after {:?}", proposed);
             prop_assert!(first.is_finalized() || first.apps.values().all(|app| app.sync.is_none()));

@@ -210,4 +210,7 @@ pub(super) async fn replace_backends(_: &mut Deployment) {
     let spare = &targets("api").await[0].replace(".31:", ".32:");
     flotilla(&format!("target add api {spare} --wait")).await;
     flotilla(&format!("target remove api {spare} --pool default")).await;
+    for target in [spare, &spare.replace(".32:", ".31:")] {
+        flotilla(&format!("target set api {target}")).await;
+    }
 }
