@@ -633,8 +633,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "W0713",
         "an app is not healthy",
-        "Not all nodes that the app is placed on are serving it, or its rollout has stopped or was rolled back. \
-         `flotilla app describe APP` and `flotilla rollout status APP` show why.",
+        "Not all nodes that the app is placed on are serving it, they use different targets of a failover pool, or its \
+         rollout has stopped or was rolled back. `flotilla app describe APP` and `flotilla rollout status APP` show why.",
     ),
     explanation(
         "W0714",

@@ -5,8 +5,8 @@ use std::time::Duration;
 use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
-    Availability, Balancer, CachePurge, CertificateChange, ClusterId, Desired, DomainChange, DrainPhase,
-    GenerationId, HistoryEntry, IssuanceChange, Member, ModuleChange, NodeId, NodeKey, Presence,
+    Availability, Balancer, CachePurge, CertificateChange, ChosenTarget, ClusterId, Desired, DomainChange,
+    DrainPhase, GenerationId, HistoryEntry, IssuanceChange, Member, ModuleChange, NodeId, NodeKey, Presence,
     ReplaceMember, RestoreChange, RolloutAction, Step, SyncState, TargetOverride, TeamChange, Timestamp,
     Trust, TrustChange, VoterPreference, WallClockOffset,
 };
@@ -338,6 +338,8 @@ pub enum Transition {
     AdvanceDrain { node: NodeId, phase: DrainPhase, why: String },
     /// Records that a node went down, was stopped or came back up.
     RecordPresence { node: NodeId, presence: Presence, why: String },
+    /// Sets the target that all nodes use in a pool with `balance = "failover"`.
+    ChooseTarget { app: AppName, pool: String, chosen: ChosenTarget },
     /// Sets the replica count chosen by the autoscaler; `short` is the number of replicas that no node has capacity for.
     Scale { app: AppName, replicas: u32, short: u32, reason: String },
 }
@@ -362,6 +364,7 @@ impl Transition {
             | Self::JoinRollout { app, .. }
             | Self::ChoosePorts { app, .. }
             | Self::Note { app, .. }
+            | Self::ChooseTarget { app, .. }
             | Self::Scale { app, .. } => Some(app),
             Self::AdvanceDrain { .. } | Self::RecordPresence { .. } => None,
         }

@@ -28,6 +28,7 @@ mod certificate;
 mod diff;
 mod domain;
 mod drain;
+mod failover;
 mod grant;
 mod history;
 mod id;
@@ -64,6 +65,7 @@ pub use domain::{
     IssuerChain, RenewalWindow,
 };
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
+pub use failover::ChosenTarget;
 pub use grant::{Grant, GrantKind};
 pub use history::{EventId, LostChanges};
 pub use id::{ClusterId, GenerationId, NodeId, Timestamp, WallClockOffset};
@@ -398,6 +400,7 @@ impl Fleet {
             Transition::RecordPresence { node, presence, why } => {
                 self.record_liveness(at, *node, *presence, why)
             }
+            Transition::ChooseTarget { app, pool, chosen } => self.choose_target(at, app, pool, chosen),
             Transition::Scale { app, replicas, short, reason } => {
                 self.autoscale(at, app, *replicas, *short, reason)
             }

@@ -1,4 +1,4 @@
-//! Tests `balance = "failover"` across upgrades and moves.
+//! Tests `balance = "failover"` across restarts, upgrades and moves.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -30,9 +30,7 @@ async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
     fleet.add(NodeSettings { drain: format!("{}s", DRAIN.as_secs()), ..NodeSettings::default() }).await;
     fleet.init(0).await;
     let (one, other) = (Echo::start("one"), Echo::start("other"));
-    let app = |name, port, targets: [SocketAddr; 2]| {
-        spec::app(name, port, &targets, "balance = 'failover'\ncheck = { close_sessions = true }")
-    };
+    let app = |name, port, targets: [SocketAddr; 2]| spec::app(name, port, &targets, "balance = 'failover'");
     let targets = [one.address(), other.address()];
     fleet.apply(&(app("changed", "9000", targets) + &app("drained", "9001", targets))).await.assert_exit(0);
     let weighed = fleet.cli(["target", "weight", "changed", &targets[1].to_string(), "200"]).await;
@@ -55,6 +53,47 @@ async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
     for session in &mut sessions {
         let _closed =
             timeout(SOON, session.read_to_end(&mut Vec::new())).await.expect("the session is closed");
+    }
+}
+
+async fn wait_for_target(fleet: &TestFleet, node: usize, expected: &str) {
+    eventually("the node uses the target", SOON, async || {
+        let (_, name) = get_with_host(fleet.node(node).port(9000), "db", "/").await?;
+        (name.trim() == expected).then_some(()).ok_or(name)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_choice_outlasts_restarts_and_a_node_without_a_leader_fails_over_by_itself() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let targets = ["one", "other"].map(origin::Http::start);
+    let settings =
+        "balance = { policy = 'failover', failback = false }\ncheck = { path = '/', interval = '100ms' }";
+    fleet
+        .apply(&spec::app("db", "'http:9000'", &targets.each_ref().map(origin::Http::address), settings))
+        .await
+        .assert_exit(0);
+    targets[0].fail_with(503.try_into().unwrap());
+    for node in 0..3 {
+        wait_for_target(&fleet, node, "other").await;
+    }
+    targets[0].recover();
+    fleet.cli(["events", "db"]).await.assert_contains(&targets[1].address().to_string());
+
+    for node in 0..3 {
+        fleet.node_mut(node).stop().await;
+    }
+    fleet.node_mut(0).start().await;
+    wait_for_target(&fleet, 0, "other").await;
+    targets[1].fail_with(503.try_into().unwrap());
+    wait_for_target(&fleet, 0, "one").await;
+    targets[1].recover();
+    wait_for_target(&fleet, 0, "other").await;
+
+    for node in 1..3 {
+        fleet.node_mut(node).start().await;
+        wait_for_target(&fleet, node, "other").await;
     }
 }
 

@@ -227,7 +227,7 @@ fn check_traffic_problem(problem: &HealthProblem, paused: &BTreeSet<String>) -> 
     let (code, fails) = match problem.kind()? {
         ProblemKind::TargetDown | ProblemKind::NodeConnectivity => ("W0712", true),
         ProblemKind::DiscoveryError => ("W0712", false),
-        ProblemKind::AppDown | ProblemKind::AppDegraded => ("W0713", true),
+        ProblemKind::AppDown | ProblemKind::AppDegraded | ProblemKind::FailoverSplit => ("W0713", true),
         ProblemKind::RolloutFailed | ProblemKind::RolloutStuck => ("W0713", is_critical),
         // A rollout that only waits to be promoted has the same kind.
         ProblemKind::RolloutPaused if problem.apps.iter().any(|app| paused.contains(app)) => ("W0713", false),

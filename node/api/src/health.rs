@@ -67,6 +67,8 @@ states! {
         DomainAsk = "domain_ask",
         /// A stored spec admits more clients than it seems to, and only its author can say whether that is meant.
         AppUnguarded = "app_unguarded",
+        /// The nodes send the new sessions of a failover pool to different targets.
+        FailoverSplit = "failover_split",
     }
 }
 
@@ -92,7 +94,8 @@ impl ProblemKind {
             | Self::AppMaintenance
             | Self::DomainError
             | Self::DomainAsk
-            | Self::AppUnguarded => SubjectType::App,
+            | Self::AppUnguarded
+            | Self::FailoverSplit => SubjectType::App,
             Self::CertificateExpired | Self::CertificateError | Self::CertificateExpiring => {
                 SubjectType::Certificate
             }

@@ -361,6 +361,7 @@ pub(crate) mod tests {
         let app = App {
             sync: None,
             targets: Default::default(),
+            chosen: Default::default(),
             version: 1,
             wanted: GenerationId(1),
             serving: None,

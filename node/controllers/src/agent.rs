@@ -156,6 +156,8 @@ pub struct Agent {
     drain_mode: drain::DrainMode,
     /// Apps whose connections the proxy drains, because other nodes serve them better or are taking over.
     outranked: BTreeSet<AppName>,
+    /// Whether failover pools may leave the fleet's choice.
+    is_leaderless: bool,
     /// Apps that a rollout is moving off this node.
     moving: BTreeSet<AppName>,
     running: watch::Sender<RunningState>,
@@ -210,6 +212,7 @@ impl Agent {
                 to_prepare: compile::CompileQueue::default(),
                 drain_mode: drain::DrainMode::default(),
                 outranked: BTreeSet::new(),
+                is_leaderless: false,
                 moving: BTreeSet::new(),
                 running,
             },
@@ -308,6 +311,7 @@ impl Agent {
                 Some(done) = self.to_prepare.running.join_next() => self.finish_compilation(done?).await,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
+                    self.track_leader();
                     let (now, stand_ins) = (Instant::now(), self.stand_ins.apps());
                     let timed = self.awaited.timed(now).chain(self.standing.risen(now)).chain(stand_ins);
                     self.dirty.extend(self.draining.iter().chain(timed).cloned());
@@ -486,7 +490,7 @@ impl Agent {
     /// since one action can lead to another, and returns the number of actions.
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
-        self.apply_target_weights(fleet, apps);
+        self.apply_target_overrides(fleet, apps);
         let loaded = |app: &AppName| {
             Loaded::new(&self.proxy.status_of([app.as_str()]), self.proxy.is_suspended(app.as_str()))
         };
@@ -582,9 +586,19 @@ impl Agent {
 
     /// Passes the weights and drains that operators have set on upstream targets to the proxy. Runs before a config
     /// generation can send traffic to those targets.
-    fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+    fn apply_target_overrides(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
-            paused_apps::apply_target_weights(&self.proxy, fleet, app);
+            let mut overrides = paused_apps::target_overrides(fleet, app);
+            overrides.is_leaderless = self.is_leaderless;
+            self.proxy.set_target_overrides(app.as_str(), &overrides);
+        }
+    }
+
+    fn track_leader(&mut self) {
+        let is_leaderless = self.readiness.as_ref().is_some_and(|readiness| readiness.is_leaderless());
+        if std::mem::replace(&mut self.is_leaderless, is_leaderless) != is_leaderless {
+            let with_choices = self.applied_fleet.apps.iter().filter(|(_, app)| !app.chosen.is_empty());
+            self.dirty.extend(with_choices.map(|(name, _)| name.clone()));
         }
     }
 

@@ -20,6 +20,7 @@ use tracing::{debug, info, warn};
 mod autoscale;
 pub mod change;
 mod dirty_set;
+pub mod failover;
 pub(crate) mod liveness;
 mod overrides;
 pub mod pace;
@@ -360,6 +361,8 @@ impl Coordinator {
         let active = std::mem::take(&mut plan.active);
         self.dirty_set.set_active(active);
         let names = names.as_ref().map_or_else(|| Vec::from_iter(fleet.apps.keys()), Vec::from_iter);
+        // Clients wait for these, so they go first.
+        plan.commands.splice(0..0, failover::transitions(fleet, observed, names.iter().copied()));
         let mut changes = reservations::changes(fleet, names.iter().copied());
         changes.extend(self.overrides.expire(fleet, observed, names));
         (plan, changes)
@@ -459,6 +462,7 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::ChoosePorts { .. }
         | Transition::AdvanceDrain { .. }
         | Transition::RecordPresence { .. }
+        | Transition::ChooseTarget { .. }
         | Transition::Scale { .. } => true,
         Transition::Assign { .. } | Transition::Forget { .. } => false,
     }
@@ -504,6 +508,9 @@ fn log(transition: &Transition) {
         Transition::RecordPresence { node, presence: Presence::Up, .. } => info!(%node, "node is up again"),
         Transition::RecordPresence { node, presence: Presence::Stopped, .. } => {
             info!(%node, "node has stopped")
+        }
+        Transition::ChooseTarget { app, pool, chosen } => {
+            info!(%app, pool, %chosen, "failover target chosen")
         }
         Transition::Scale { app, replicas, short, reason } => {
             info!(%app, replicas, short, %reason, "autoscaler decision");

@@ -24,6 +24,7 @@ use crate::{
 mod app;
 mod app_problems;
 mod certificates;
+mod failover;
 mod instance;
 mod node;
 mod targets;
@@ -98,6 +99,9 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     );
     problems.extend(targets::problems(&apps));
     problems.extend(app_problems::problems(input, &apps));
+    problems.extend(observed.into_iter().flat_map(|observed| {
+        apps.iter().flat_map(move |app| failover::problems(fleet, observed, &app.app.spec))
+    }));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));
     problems.extend(certificates::file_problems(input).into_iter().filter(|_| input.shows_files));
     let domains = Survey::new(fleet, input.domains, input.now, input.includes_app);

@@ -91,6 +91,7 @@ pub fn report(fleet: &Fleet, key: &(AppName, GenerationId), readiness: Readiness
         digest: fleet.generations.get(key).map_or([0; 32], |generation| generation.digest),
         in_use: 0,
         targets: Vec::new(),
+        failover: Vec::new(),
         can_respond: true,
         is_rising: false,
         taken_ports: Vec::new(),

@@ -1011,6 +1011,7 @@ impl ControlState {
         let targets = entry.generation.pools.iter().flat_map(|pool| pool.upstream.status());
         let targets = targets.chain(entry.generation.filters.iter().filter_map(|it| it.pending_target()));
         let targets = targets.chain(entry.generation.roots.iter().filter_map(|root| root.to_target()));
+        let failover = entry.generation.pools.iter().filter_map(|pool| pool.upstream.failover());
         GenerationStatus {
             app: Arc::clone(&config.app),
             generation: config.generation,
@@ -1019,6 +1020,7 @@ impl ControlState {
             digest: self.served_digest(entry),
             ports: ports.collect(),
             targets: targets.chain(entry.generation.policies.missing_keys()).collect(),
+            failover: failover.map(Arc::unwrap_or_clone).collect(),
             pins: entry.generation.users.count(),
             tally: entry.generation.stats.sum(),
         }

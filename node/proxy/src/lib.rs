@@ -101,5 +101,6 @@ pub use upstream::{
     EndpointError, EndpointStatus, Resolution, TargetOverrides, TargetStatus, Weights,
     balance::Strategies,
     discovery::{DiscoveredEndpoint, Endpoints, Source, Sources},
+    failover,
     grpc_health::grpc_health,
 };

@@ -297,7 +297,7 @@ async fn connect(
     let Some(index) = pool else { return Err(no_target(&local.metrics)) };
     let pool = &local.pools[index];
     let checks =
-        pool.config.check.close_sessions.then(|| local.generation.pools[index].task.upgrade()).flatten();
+        pool.config.closes_sessions().then(|| local.generation.pools[index].task.upgrade()).flatten();
     // Behind a load balancer that does not forward client addresses, all clients would have the same hash key.
     let is_client = |ip: &IpAddr| !config.shared.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
     let key = pool.hash_on().and_then(|_hash_on| peer()).filter(is_client).map(hash_key::hash_client_ip);

@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use flotilla_net::address::Address;
 use flotilla_rules::model::{Dependency, PoolSettings, TransportProtocol};
 use flotilla_spec::ReplicationRole;
@@ -37,6 +37,7 @@ pub(crate) mod dial;
 pub(crate) mod discovery;
 pub(crate) mod endpoint_stats;
 pub(crate) mod ewma;
+pub mod failover;
 pub(crate) mod grpc_health;
 pub(crate) mod h2;
 mod health;
@@ -69,21 +70,11 @@ pub(crate) struct PoolServices {
     resolver: Arc<Resolver>,
     checks: Arc<shared_check::Registry>,
     pub(crate) healthy: Arc<known_healthy::KnownHealthy>,
-    /// The active servers of the failover pools that do not fail back, here and on other nodes.
-    pub(crate) choices: Arc<known_healthy::KnownHealthy>,
-    pub(crate) choices_elsewhere: Arc<std::sync::Mutex<std::collections::BTreeSet<u64>>>,
 }
 
 impl PoolServices {
     pub(crate) fn new(resolver: Arc<Resolver>) -> Self {
-        let (healthy, choices, choices_elsewhere) = Default::default();
-        Self {
-            resolver,
-            checks: Arc::new(shared_check::Registry::new()),
-            healthy,
-            choices,
-            choices_elsewhere,
-        }
+        Self { resolver, checks: Arc::new(shared_check::Registry::new()), healthy: Arc::default() }
     }
 }
 
@@ -408,17 +399,21 @@ pub(crate) struct PoolContext<'a> {
 /// endpoints; 0 = no new sessions and requests.
 pub type Weights = BTreeMap<String, u32>;
 
-/// What an operator has set for the targets of an app.
+/// What an operator or the leader has set for the targets of an app.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetOverrides {
     pub weights: Weights,
     /// Named like the keys of `weights`. These have weight 0, and lose their sticky sessions too.
     pub drained: BTreeSet<String>,
+    /// The server of each failover pool for which the fleet holds a choice.
+    pub chosen: BTreeMap<String, failover::Server>,
+    /// Whether a pool may use another server while the chosen one fails its check.
+    pub is_leaderless: bool,
 }
 
 impl TargetOverrides {
     pub(crate) fn is_empty(&self) -> bool {
-        self.weights.is_empty() && self.drained.is_empty()
+        self.weights.is_empty() && self.drained.is_empty() && self.chosen.is_empty()
     }
 
     pub(crate) fn weight(&self, name: &str) -> Option<u32> {
@@ -438,6 +433,7 @@ pub(crate) type OnChange = dyn Fn(&[String]) + Send + Sync;
 pub struct Upstream {
     set: ArcSwap<EndpointSet>,
     status: ArcSwap<Vec<TargetStatus>>,
+    failover: ArcSwapOption<failover::Status>,
     /// TLS and other settings for the connections of health checks.
     transport: Option<Arc<UpstreamTransport>>,
     overrides: ArcSwap<TargetOverrides>,
@@ -495,6 +491,7 @@ impl Upstream {
         let upstream = Arc::new(Self {
             set: ArcSwap::default(),
             status: ArcSwap::default(),
+            failover: ArcSwapOption::empty(),
             transport,
             overrides: ArcSwap::new(Arc::clone(overrides)),
             weights_changed: Notify::new(),
@@ -597,6 +594,11 @@ impl Upstream {
     /// Returns the current endpoint set that workers load balance over. Reading it takes one atomic load and no lock.
     pub fn set(&self) -> &ArcSwap<EndpointSet> {
         &self.set
+    }
+
+    /// Returns `None` unless the pool has `balance = "failover"`.
+    pub(crate) fn failover(&self) -> Option<Arc<failover::Status>> {
+        self.failover.load_full()
     }
 
     /// Returns the status of each target, in the order of the configuration.

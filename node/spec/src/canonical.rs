@@ -51,6 +51,7 @@ impl AppSpec {
                 cache.inherit_key(self.cache.as_ref());
             }
         }
+        migration::inherit_close_sessions(&mut spec);
         let mut document = Node::from_json(&spec.to_stored());
         inherit::omit_inherited(&mut document);
         migration::rename_stored_keys(&mut document);

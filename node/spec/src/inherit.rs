@@ -200,7 +200,9 @@ fn infer_check_type(check: &mut Node) {
 fn is_reset(table: &Field, entry: &Entry, app: &Node) -> bool {
     entry.value.is_false()
         && match field(table, &entry.key) {
-            Some(field) => field.ty != "bool" && !field.ty.starts_with("Override<"),
+            Some(field) => {
+                !["bool", "Option<bool>"].contains(&field.ty) && !field.ty.starts_with("Override<")
+            }
             None => app.entries().iter().any(|inherited| inherited.key.eq_ignore_ascii_case(&entry.key)),
         }
 }

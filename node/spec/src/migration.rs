@@ -33,6 +33,17 @@ pub(crate) fn rename_stored_keys(app: &mut Node) {
     }
 }
 
+/// Gives the check of a failover pool the app's `close_sessions`. One that 0.5 stored has not inherited it, and its
+/// written form would decline it with `false`.
+pub(crate) fn inherit_close_sessions(spec: &mut AppSpec) {
+    for pool in spec.pool.values_mut() {
+        let is_failover = pool.balance.as_ref().unwrap_or(&spec.balance).is_failover();
+        if let Some(check) = pool.check.as_mut().filter(|_| is_failover) {
+            check.close_sessions = check.close_sessions.or(spec.check.close_sessions);
+        }
+    }
+}
+
 /// Reports the keys of an app in a file that only the stored form has.
 pub(crate) fn stored_keys(app: &Node) -> impl Iterator<Item = Finding> {
     let entries = app.get("listen").map(Node::items).unwrap_or_default().iter().flat_map(Node::entries);

@@ -22,6 +22,7 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     for (pool, is_udp) in spec.pool.values_mut().zip(are_udp) {
         pool.check.iter_mut().for_each(|check| normalize_check(check, is_udp));
     }
+    omit_default_close_sessions(spec);
     spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_claim);
     expand_same_port_targets(spec);
     let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
@@ -87,6 +88,21 @@ fn expand_same_port_targets(spec: &mut AppSpec) {
         spec.pool.insert(pool_name(listen), pool);
         listen.pool = Some(pool_name(listen));
     }
+}
+
+/// `close_sessions = false` is the default of a check that no failover pool uses.
+fn omit_default_close_sessions(spec: &mut AppSpec) {
+    let mut app_check_fails_over = spec.balance.is_failover();
+    for pool in spec.pool.values_mut() {
+        let is_failover = pool.balance.as_ref().unwrap_or(&spec.balance).is_failover();
+        match &mut pool.check {
+            Some(check) => {
+                check.close_sessions = check.close_sessions.filter(|closes| *closes || is_failover)
+            }
+            None => app_check_fails_over |= is_failover,
+        }
+    }
+    spec.check.close_sessions = spec.check.close_sessions.filter(|closes| *closes || app_check_fails_over);
 }
 
 /// Normalizes the kind and the host name of a health check. `is_udp` is true if every port of the app is UDP.

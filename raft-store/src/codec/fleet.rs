@@ -16,10 +16,10 @@ use super::{
     restore, write_json,
 };
 use crate::{
-    Absence, App, AppliedAs, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest,
-    Controller, Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId,
-    PortReservations, Promotion, Rollout, RolloutState, Scale, ScaledBy, StopReason, SyncState,
-    TargetSetting, Timestamp, VoterPreference, WallClockOffset,
+    Absence, App, AppliedAs, Assignment, Audit, CachePurges, Cause, ChosenTarget, Cluster, ClusterId,
+    CompletedRequest, Controller, Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry,
+    Module, NodeId, PortReservations, Promotion, Rollout, RolloutState, Scale, ScaledBy, StopReason,
+    SyncState, TargetSetting, Timestamp, VoterPreference, WallClockOffset,
     fleet::{migration, sync::FileDigest},
 };
 
@@ -185,6 +185,8 @@ pub(crate) mod wire {
         pub(crate) scale: Option<Scale>,
         #[prost(message, repeated, tag = "120")]
         pub(crate) targets: Vec<TargetSetting>,
+        #[prost(message, repeated, tag = "10")]
+        pub(crate) chosen: Vec<ChosenTarget>,
         #[prost(message, optional, tag = "9")]
         pub(crate) sync: Option<SyncState>,
     }
@@ -195,6 +197,16 @@ pub(crate) mod wire {
         pub(crate) sent: u64,
         #[prost(bool, tag = "2")]
         pub(crate) held: bool,
+    }
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct ChosenTarget {
+        #[prost(string, tag = "1")]
+        pub(crate) pool: String,
+        #[prost(string, tag = "2")]
+        pub(crate) target: String,
+        #[prost(string, tag = "3")]
+        pub(crate) address: String,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -656,6 +668,7 @@ fn write_app(name: String, app: &App) -> wire::App {
             short: scale.short,
         }),
         targets: app.targets.iter().map(write_target).collect(),
+        chosen: app.chosen.iter().map(write_chosen).collect(),
         sync: app.sync.map(write_sync),
     }
 }
@@ -666,6 +679,14 @@ pub(super) fn write_sync(state: SyncState) -> wire::SyncState {
 
 pub(super) fn read_sync(wire: wire::SyncState) -> SyncState {
     SyncState { sent: FileDigest(wire.sent), held: wire.held }
+}
+
+pub(super) fn write_chosen((pool, chosen): (&String, &ChosenTarget)) -> wire::ChosenTarget {
+    wire::ChosenTarget { pool: pool.clone(), target: chosen.target.clone(), address: chosen.address.clone() }
+}
+
+pub(super) fn read_chosen(wire: wire::ChosenTarget) -> (String, ChosenTarget) {
+    (wire.pool, ChosenTarget { target: wire.target, address: wire.address })
 }
 
 fn write_target((target, setting): (&String, &TargetSetting)) -> wire::TargetSetting {
@@ -712,6 +733,7 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
             short: scale.short,
         }),
         targets: app.targets.into_iter().map(read_target).collect(),
+        chosen: app.chosen.into_iter().map(read_chosen).collect(),
         sync: app.sync.map(read_sync),
     };
     fleet.apps.insert(name, Arc::new(decoded));

@@ -41,6 +41,8 @@ pub struct App {
     /// Drain and weight overrides set by operators, keyed by the target as written in the spec or by an address that it
     /// resolves to.
     pub targets: BTreeMap<String, TargetSetting>,
+    /// The target that all nodes use in each pool with `balance = "failover"`, once a leader has chosen one.
+    pub chosen: BTreeMap<String, super::ChosenTarget>,
     /// `None` until `flotilla sync` has sent a spec of the app.
     pub sync: Option<SyncState>,
 }
@@ -362,6 +364,7 @@ impl Fleet {
         let serving = live.and_then(|app| app.serving);
         let scale = live.and_then(|app| app.scale);
         let targets = live.map(|app| app.overrides_for(&proposal.spec)).unwrap_or_default();
+        let chosen = live.map(|app| self.choices_in_use(app)).unwrap_or_default();
         let outcome = if live.is_some() { Outcome::Changed } else { Outcome::Created };
         let (version, mut history) = match previous {
             Some(app) => (app.version + 1, app.history.clone()),
@@ -397,6 +400,7 @@ impl Fleet {
             deleted: false,
             scale,
             targets,
+            chosen,
             sync,
         };
         self.apps.insert(name.clone(), Arc::new(app));

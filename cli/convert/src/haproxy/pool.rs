@@ -141,6 +141,9 @@ pub(super) fn convert<'a>(
                     "the sessions of a backup are also closed when traffic returns to an earlier target",
                 );
             }
+        } else if is_failover && !backend.is_http() && !model.has("on-marked-up") {
+            // HAProxy keeps the sessions of a server that traffic has left.
+            check.set("close_sessions", false);
         }
         if model.has("observe") && is_failover {
             cx.unsupported(

@@ -344,6 +344,7 @@ fn a_backend_keeps_its_balancing_and_its_check() {
             &[r#"tls = { server_name = "db", ca = "secret:ca-7d51c0" }"#],
         ),
         (format!("{server} on-marked-down shutdown-sessions"), &["close_sessions = true"]),
+        (format!("{server}; server b b:1 check backup"), &["close_sessions = false"]),
     ] {
         let conversion = backend(&lines);
         check(&conversion, expected);

@@ -143,6 +143,7 @@ mod tests {
                 digest: [0; 32],
                 ports: vec![port],
                 targets: Vec::new(),
+                failover: Vec::new(),
                 pins,
                 tally: Default::default(),
             };

@@ -90,7 +90,6 @@ impl LoadMeter {
             old_processes: Vec::new(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
-            failover_choices: proxy.failover_choices(),
             apps,
             overloaded: proxy.is_overloaded(),
             is_stalled: proxy.stalled_for() >= WORKER_STALL_MAX,

@@ -9,8 +9,8 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::{Compiled, NodeSettings, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, Traffic};
+use flotilla_proxy::{Compiled, NodeSettings, Proxy, TargetOverrides, failover::Server};
+use flotilla_raft_store::{ChosenTarget, Fleet, GenerationId, LastKnownGood, NodeId, Traffic};
 use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
@@ -80,7 +80,7 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Applies what has changed since `before`: secrets, drains, weights, lenders, targets and versions.
+    /// Applies what has changed since `before`: secrets, drains, weights, failovers, lenders, targets and versions.
     pub async fn follow(
         &mut self,
         before: &LastKnownGood,
@@ -108,7 +108,8 @@ impl PausedAppUpdater {
             }
         });
         for (app, _) in loaded.iter().filter_map(|app| fleet.apps.get_key_value(&AppName::parse(app).ok()?)) {
-            apply_target_weights(&self.proxy, fleet, app);
+            // A change of the state shows that there is a leader.
+            self.proxy.set_target_overrides(app.as_str(), &target_overrides(fleet, app));
             if let Some((old, new)) =
                 before.fleet.traffic(before.identity.node, app).zip(fleet.traffic(me, app))
                 && let Some(generation) = next_generation(old, new)
@@ -212,13 +213,15 @@ fn next_generation(old: Traffic, new: Traffic) -> Option<GenerationId> {
     (before != after || (old.rest.is_some() && old.newest != new.newest)).then_some(after)
 }
 
-pub(super) fn apply_target_weights(proxy: &Proxy, fleet: &Fleet, app: &AppName) {
+pub(super) fn target_overrides(fleet: &Fleet, app: &AppName) -> TargetOverrides {
     let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
     let weights =
         set.clone().filter_map(|(target, setting)| Some((target.clone(), setting.weight?))).collect();
     let drained =
         set.filter(|(_, setting)| setting.drained.is_some()).map(|(target, _)| target.clone()).collect();
-    proxy.set_target_overrides(app.as_str(), &flotilla_proxy::TargetOverrides { weights, drained });
+    let chosen = fleet.apps.get(app).into_iter().flat_map(|app| app.chosen.clone());
+    let chosen = chosen.map(|(pool, ChosenTarget { target, address })| (pool, Server { target, address }));
+    TargetOverrides { weights, drained, chosen: chosen.collect(), is_leaderless: false }
 }
 
 #[cfg(test)]

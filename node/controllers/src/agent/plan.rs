@@ -232,6 +232,7 @@ pub fn report(
         digest,
         in_use: 0,
         targets: Vec::new(),
+        failover: Vec::new(),
         can_respond: false,
         is_rising: false,
         taken_ports: Vec::new(),
@@ -292,8 +293,9 @@ pub fn report(
         warnings,
         in_use: status.pins,
         targets,
-        can_respond,
-        is_rising: has_falling_pool(&status.targets),
+        failover: status.failover.clone(),
+        can_respond: can_respond && !lacks_chosen_targets(&generation.spec, status),
+        is_rising: has_falling_pool(&status.targets, &status.failover),
         probes,
         ..empty(readiness, obstacle)
     }
@@ -318,11 +320,21 @@ fn with_prefix(prefix: &str, obstacle: Obstacle) -> Obstacle {
     }
 }
 
+/// Whether a serving generation has only failover pools, and each refuses its clients, whatever other targets work here.
+fn lacks_chosen_targets(spec: &AppSpec, status: &GenerationStatus) -> bool {
+    let refusing = status.failover.iter().filter(|pool| pool.active.is_none()).count();
+    status.phase == Phase::Serving && refusing > 0 && refusing == spec.pools().count()
+}
+
 /// Whether a pool is up only because its checks have not failed `fall` times yet. Such a node is no better than one
 /// that has noticed the same outage a moment earlier.
-fn has_falling_pool(targets: &[TargetStatus]) -> bool {
+fn has_falling_pool(targets: &[TargetStatus], failover: &[flotilla_proxy::failover::Status]) -> bool {
+    let is_standby = |target: &TargetStatus| {
+        let pool = failover.iter().find(|pool| target.dependency.pool() == Some(&*pool.pool));
+        pool.and_then(|pool| pool.active.as_ref()).is_some_and(|active| *active.target != *target.target)
+    };
     let mut is_falling = BTreeMap::new();
-    for target in targets {
+    for target in targets.iter().filter(|target| !is_standby(target)) {
         for endpoint in target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)) {
             *is_falling.entry(&target.dependency).or_insert(true) &= endpoint.has_failed_check();
         }
@@ -646,7 +658,7 @@ mod tests {
             ("a:? b:+", true),
         ] {
             let targets = Vec::from_iter(pools.split(' ').map(|one| target(one.split_once(':').unwrap())));
-            assert_eq!(has_falling_pool(&targets), expected, "{pools}");
+            assert_eq!(has_falling_pool(&targets, &[]), expected, "{pools}");
         }
     }
 
@@ -752,6 +764,7 @@ mod tests {
         use Desired::{Drain, Prepare, Serve};
         use flotilla_proxy::{PortStatus, model::Protocol};
         let status = |&(phase, port): &(Phase, u16)| GenerationStatus {
+            failover: Vec::new(),
             app: Arc::from("web"),
             generation: 1,
             phase,

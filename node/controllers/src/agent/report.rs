@@ -263,7 +263,9 @@ async fn send(
         let rotation = report.rotation.clone();
         let accepted = reports.insert(leader, report, Instant::now());
         record_reply(replica.fleet().index, balancers.outranked(leader, &rotation));
-        balancers.local.record_failover_choices(reports.failover_choices());
+        if replica.has_quorum() {
+            balancers.local.record_leader(replica.heartbeat);
+        }
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
         balancers.stop_blockers.send_replace((accepted && wants_to_stop).then_some(blockers));
@@ -294,7 +296,9 @@ async fn send(
                     reply.applied,
                     convert::outranked(reply.outranked.unwrap_or_default()).unwrap_or_default(),
                 );
-                balancers.local.record_failover_choices(reply.failover_choices);
+            }
+            if reply.can_commit {
+                balancers.local.record_leader(replica.heartbeat);
             }
             balancers.drained.send_replace(reply.let_go);
             let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;

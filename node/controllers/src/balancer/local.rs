@@ -23,6 +23,8 @@ use crate::cluster::observed::{Checks, Outranked, Rotation, RunningState};
 
 /// How long a node that has started stays unready while it finds no leader, which would show what it has missed.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// After so many heartbeats without a leader, a node fails over by itself. An election takes fewer.
+const LEADERLESS_HEARTBEATS: u32 = 10;
 /// How long a node that has started stays unready while it applies what it has missed.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 /// How often a check port follows the changes that come with time or with the leader's replies.
@@ -68,6 +70,8 @@ struct History {
     leader_index: Option<u64>,
     /// Takes the place of `leader_index` until then, because reports need the store. 0 if no peer had a leader.
     peer_index: u64,
+    /// When the node counts as leaderless, unless a leader replies before.
+    leaderless_at: Instant,
     /// Whether the node neither starts nor leaves, and when that last changed.
     is_present: bool,
     changed_at: Option<Instant>,
@@ -157,6 +161,7 @@ impl LocalReadiness {
             started_at,
             leader_index: None,
             peer_index: 0,
+            leaderless_at: Instant::now() + LEADER_WAIT,
             is_present: true,
             changed_at: started_at,
         };
@@ -240,10 +245,13 @@ impl LocalReadiness {
         (checks.outranked, checks.outranked_until) = (Arc::new(outranked), Some(Instant::now() + valid_for));
     }
 
-    pub(crate) fn record_failover_choices(&self, ids: Vec<u64>) {
-        if let Some(proxy) = &self.proxy {
-            proxy.set_failover_choices(ids);
-        }
+    /// Records that a leader with a quorum has replied to a report.
+    pub(crate) fn record_leader(&self, heartbeat: Duration) {
+        self.history().leaderless_at = Instant::now() + heartbeat * LEADERLESS_HEARTBEATS;
+    }
+
+    pub(crate) fn is_leaderless(&self) -> bool {
+        Instant::now() >= self.history().leaderless_at
     }
 
     /// Suspends a drain for `valid_for`, or until a leader replies.
@@ -450,6 +458,7 @@ mod tests {
                 started_at: Some(now),
                 leader_index,
                 peer_index,
+                leaderless_at: now,
                 is_present: true,
                 changed_at: None,
             };

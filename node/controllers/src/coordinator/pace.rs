@@ -83,10 +83,9 @@ pub fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
-/// Returns the Raft command that makes a rollout skip its canary steps and observation periods (see [`expedite`]), for
-/// an app that is paused. A paused app forwards no requests, so these steps would measure nothing and could outlast the
-/// pause. Returns `None` if the app's spec requires a manual promotion.
-pub fn expedite_paused(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
+/// Like [`expedite`], but `None` if the spec requires a manual promotion. For a rollout that cannot go in waves: a paused
+/// app has no requests to measure, and a failover pool cannot use two targets.
+pub fn expedite_unless_manual(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let generation = fleet.generation(&changed.app, changed.generation).ok()?;
     expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)
 }

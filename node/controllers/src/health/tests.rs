@@ -183,6 +183,27 @@ fn a_stored_spec_with_an_open_guard_is_a_problem() {
 }
 
 #[test]
+fn nodes_that_use_different_targets_of_a_failover_pool_are_critical() {
+    use flotilla_proxy::failover::{Server, State, Status};
+    let using = |target: &str, address: &str| {
+        let server = Server { target: target.to_owned(), address: address.to_owned() };
+        let (servers, active) = (vec![(server.clone(), State::Up)], Some(server));
+        let status = Status { pool: "default".to_owned(), servers, failback: false, active };
+        move |report: &mut GenerationReport| report.failover = vec![status.clone()]
+    };
+    let mut scenario = Scenario::new();
+    scenario.serve("db", "5432", r#","balance":"failover""#, &NODES);
+    // A name may resolve differently on each node.
+    let scenario = scenario.edit_reports(&NODES, using("x:1", "10.0.0.7:1"));
+    let scenario = scenario.edit_reports(&NODES[2..], using("x:1", "10.0.0.8:1"));
+    scenario.check("healthy | healthy healthy healthy | healthy healthy healthy", &[]);
+    let problem = "critical failover_split: app db: pool `default` uses different targets: 10.0.0.7:1 on nodes n1, n2; \
+                   10.0.0.9:1 on node n3";
+    let scenario = scenario.edit_reports(&NODES[2..], using("y:1", "10.0.0.9:1"));
+    scenario.check("critical | healthy healthy healthy | healthy healthy healthy", &[problem]);
+}
+
+#[test]
 fn a_dead_node_is_one_problem_and_its_last_report_is_ignored() {
     Scenario::new().check("healthy | healthy healthy healthy | healthy healthy", &[]);
     let mut scenario = Scenario::new().refuse(&NODES[2..], SHARED).kill(NODES[2]);

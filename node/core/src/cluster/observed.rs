@@ -13,7 +13,7 @@ use std::{
 
 pub use flotilla_api::state::{ProbeKind, ProbeState};
 use flotilla_api::v1::ExpiringCertificate;
-use flotilla_proxy::{Dependency, GenerationStats};
+use flotilla_proxy::{Dependency, GenerationStats, failover};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::AppName;
 use imbl::{OrdMap, OrdSet};
@@ -281,8 +281,6 @@ pub struct NodeLoad {
     pub expiring: Vec<ExpiringCertificate>,
     /// Faults that need a person, such as a file that fails to reload.
     pub concerns: Vec<String>,
-    /// See [`flotilla_proxy::Proxy::failover_choices`].
-    pub failover_choices: Vec<u64>,
     pub old_processes: Vec<flotilla_api::v1::OldProcess>,
 }
 
@@ -308,6 +306,8 @@ pub struct GenerationReport {
     /// Number of sessions and requests that still use this version (generation) of the app's configuration.
     pub in_use: u64,
     pub targets: Vec<TargetReport>,
+    /// The pools with `balance = "failover"`.
+    pub failover: Vec<failover::Status>,
     /// Whether the generation has a usable endpoint, or can respond without one.
     pub can_respond: bool,
     /// Whether other nodes must not give way to this one yet: the app has only just become able to respond here, or a

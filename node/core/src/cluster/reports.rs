@@ -247,17 +247,6 @@ impl Reports {
         Some((received.at.elapsed(), report))
     }
 
-    /// Returns the targets on which the failover pools of any live node stay.
-    pub fn failover_choices(&self) -> Vec<u64> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = latest.values().filter(|received| received.at.elapsed() <= self.liveness.timeout);
-        let mut all =
-            Vec::from_iter(current.flat_map(|received| &received.report.load.failover_choices).copied());
-        all.sort_unstable();
-        all.dedup();
-        all
-    }
-
     /// Returns the status that a node reports to the leader for one config generation of an app; `None` if the node's
     /// last report is not current.
     pub fn generation(&self, node: NodeId, key: &(AppName, GenerationId)) -> Option<GenerationReport> {
@@ -367,6 +356,7 @@ mod tests {
                 digest: [0; 32],
                 in_use,
                 targets: Vec::new(),
+                failover: Vec::new(),
                 can_respond: true,
                 is_rising: false,
                 taken_ports: Vec::new(),

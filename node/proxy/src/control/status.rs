@@ -7,7 +7,10 @@ use flotilla_rules::model::TransportProtocol;
 use flotilla_spec::ProxyMode;
 
 use super::{ControlState, port_owners::PortOwner};
-use crate::{generation::stats::GenerationStats, upstream::TargetStatus};
+use crate::{
+    generation::stats::GenerationStats,
+    upstream::{TargetStatus, failover},
+};
 
 /// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +42,8 @@ pub struct GenerationStatus {
     /// Also has the JWKS servers and OpenID providers whose keys are missing, in pools named `access:…`, and the filters
     /// whose first calls have not ended, in pools named `filter:…`.
     pub targets: Vec<TargetStatus>,
+    /// The pools with `balance = "failover"`.
+    pub failover: Vec<failover::Status>,
     /// Number of sessions, requests and tunnels that still use this version of the app's configuration.
     pub pins: u64,
     /// Cumulative traffic counters of the config generation.

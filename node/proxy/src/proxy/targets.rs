@@ -111,18 +111,6 @@ impl Proxy {
         Vec::from_iter(ids.iter().map(|id| self.0.pool_services.healthy.insert(*id)))
     }
 
-    /// Returns opaque ids of the targets on which failover pools stay, for [`Proxy::set_failover_choices`] of other proxies.
-    pub fn failover_choices(&self) -> Vec<u64> {
-        let mut ids = self.0.pool_services.choices.ids();
-        ids.sort_unstable();
-        ids
-    }
-
-    /// A failover pool that is new to this proxy starts on the first of its targets that is among these.
-    pub fn set_failover_choices(&self, ids: impl IntoIterator<Item = u64>) {
-        *crate::limit::lock(&self.0.pool_services.choices_elsewhere) = ids.into_iter().collect();
-    }
-
     /// Returns `None` if no generation of the app serves.
     fn served_endpoints(
         &self,

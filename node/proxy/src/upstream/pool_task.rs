@@ -197,7 +197,7 @@ impl PoolTask {
             overrides: Arc::default(),
             log_messages: Vec::new(),
         };
-        if config.balance.is_failover() || config.check.close_sessions {
+        if config.balance.is_failover() || config.closes_sessions() {
             upstream.share_choice(predecessor);
         }
         task.apply_weights();
@@ -308,8 +308,8 @@ impl PoolTask {
             if is_published || !log_messages.is_empty() {
                 changed(&log_messages);
             }
-            // Only now, because held clients are released on it.
-            if rechecked_at.is_some() {
+            // Only now, because held clients are released on it. They must also wait for the leader's choice.
+            if rechecked_at.is_some() && upstream.failover().is_none_or(|status| status.active.is_some()) {
                 *crate::limit::lock(&upstream.recheck_passed_at) = rechecked_at;
             }
         }
@@ -430,7 +430,7 @@ impl PoolTask {
                         host: target.host.clone(),
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
-                        session_token: self.config.check.close_sessions.then(Arc::default),
+                        session_token: self.config.closes_sessions().then(Arc::default),
                         removal: target.source.is_some().then(Arc::default),
                         starting_since: (target.is_discovered && !was_healthy && !was_down).then_some(now),
                         ejection: Ejection::default(),

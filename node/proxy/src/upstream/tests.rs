@@ -467,7 +467,7 @@ async fn an_address_that_has_left_dns_keeps_its_sessions_until_it_fails_its_chec
     let (server, (old, address)) = (NameServer::start().await, origin().await);
     server.set("db.test", "127.0.0.1");
     let mut pool = pool(&[format!("db.test:{}", address.port())], CheckKind::Tcp);
-    pool.check.close_sessions = true;
+    pool.check.close_sessions = Some(true);
     let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
     fixture.wait_until("up", |upstream| available(upstream) == [address]).await;
     let session = fixture.upstream.set().load().endpoints[0].down_token.clone().unwrap();

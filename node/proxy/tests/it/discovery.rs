@@ -118,7 +118,7 @@ async fn tcp_sessions_of_a_removed_endpoint_are_closed_only_if_configured() {
         let (old, new, registry) = (Origin::echo().await, Origin::echo().await, Registry::default());
         registry.set(&[("db/tcp", old.address)]);
         let (config, listen) = tcp_app(modified(unchecked_pool(&["custom:test:db"]), |it| {
-            it.check.close_sessions = closes_sessions
+            it.check.close_sessions = Some(closes_sessions)
         }));
         let proxy = registry.serve(&config).await;
         let mut client = connect(listen).await;

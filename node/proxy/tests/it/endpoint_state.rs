@@ -219,7 +219,7 @@ async fn a_failed_check_closes_sessions_that_are_older_than_the_pool() {
     let (mut app, listen) = app(Tcp, &[origin.address]);
     let (port, interval) = (Some(checked.address.port()), Duration::from_millis(20));
     pool_of(&mut app).check = Check { kind: CheckKind::Tcp, port, interval, ..Check::default() };
-    pool_of(&mut app).check.close_sessions = true;
+    pool_of(&mut app).check.close_sessions = Some(true);
     serve(&proxy, &app).await;
     eventually("checked", || !proxy.status()[0].targets[0].has_unchecked_endpoint()).await;
     let mut client = connect(listen).await;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{NodeSettings, Proxy};
+use flotilla_proxy::{NodeSettings, Proxy, TargetOverrides, failover::Server};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -63,10 +63,28 @@ impl Node {
         let settings = format!(
             "balance.policy = 'failover'\n{settings}
             [app.check]\nsteps = [{{ send_hex = '{:02x}', expect = '+' }}]
-            interval = '20ms'\ntimeout = '10s'\nrise = 1\nfall = 1\nclose_sessions = true",
+            interval = '20ms'\ntimeout = '10s'\nrise = 1\nfall = 1",
             self.bit
         );
         tcp_spec(self.listen, &targets, &settings)
+    }
+
+    /// Returns the overrides with which a fleet has chosen `database`.
+    fn choice(database: &Database) -> TargetOverrides {
+        let address = database.origin.address.to_string();
+        let chosen = [("default".to_owned(), Server { target: address.clone(), address })].into();
+        TargetOverrides { chosen, ..TargetOverrides::default() }
+    }
+
+    /// Sets the overrides, and waits until the serving version uses `expected`.
+    async fn follow(&self, overrides: &TargetOverrides, expected: Option<&Database>) {
+        self.proxy.set_target_overrides("web", overrides);
+        let expected = expected.map(|database| database.origin.address.to_string());
+        eventually("the node has followed", || {
+            let serving = self.proxy.status().into_iter().find(|generation| generation.percent > 0);
+            serving.unwrap().failover.remove(0).active.map(|server| server.address) == expected
+        })
+        .await;
     }
 
     /// Waits until the node has this view of the databases, and returns one of ten sessions that all reach `name`.
@@ -222,18 +240,11 @@ async fn sessions_of_an_earlier_version_follow_the_choice_and_do_not_affect_it()
 }
 
 #[tokio::test]
-async fn a_rollback_returns_to_a_target_only_if_a_change_and_no_failure_has_left_it() {
+async fn a_rollback_does_not_undo_a_failover() {
     let (all, node) = (databases().await, Node::new(1));
     node.serve(1, &all[..2], "balance.failback = false").await;
     node.expect([true; 2], b'a').await;
-    node.serve(2, &all[1..], "balance.failback = false").await;
-    let on_b = node.expect([true; 2], b'b').await;
-    node.proxy.serve("web", 1).unwrap();
-    assert_closed(on_b).await;
-    node.proxy.remove("web", 2, None).unwrap();
-    node.expect([true; 2], b'a').await;
-
-    node.serve(3, &all[..2], "balance.failback = false\nresolve.min_ttl = '2s'").await;
+    node.serve(2, &all[..2], "balance.failback = false\nresolve.min_ttl = '2s'").await;
     all[0].fails.store(1, SeqCst);
     node.expect([false, true], b'b').await;
     all[0].fails.store(0, SeqCst);
@@ -252,31 +263,47 @@ async fn sessions_close_when_the_app_has_left_the_node() {
 }
 
 #[tokio::test]
-async fn an_app_that_returns_to_a_node_starts_where_the_others_are() {
-    let (all, other) = (databases().await, Node::new(2));
-    let settings = "balance.failback = false";
-    all[0].fails.store(other.bit, SeqCst);
-    other.serve(1, &all, settings).await;
-    other.expect([false, true, true], b'b').await;
-    // A superseded generation keeps its pools, and a draining one only its choice.
-    for keeps_pools in [false, true] {
-        let node = Node::new(1);
-        let spec = node.spec(&all, settings).replace("close_sessions = true", "");
-        let serve =
-            async |generation| serve_resolved(&node.proxy, &spec, generation, &NodeSettings::default()).await;
-        serve(1).await;
-        serve(2).await;
-        let _session = node.expect([true; 3], b'a').await;
-        if !keeps_pools {
-            node.proxy.drain("web", 1).unwrap();
-        }
-        node.proxy.drain("web", 2).unwrap();
-        eventually("the port is closed", || node.proxy.status()[0].ports.is_empty()).await;
-        node.proxy.set_failover_choices(other.proxy.failover_choices());
-        serve(3).await;
-        eventually("the nodes agree", || node.proxy.failover_choices() == other.proxy.failover_choices())
-            .await;
-    }
+async fn a_written_close_sessions_keeps_the_sessions_of_a_target_that_was_left() {
+    let (all, node) = (databases().await, Node::new(1));
+    let spec = node.spec(&all, "").replace("fall = 1", "fall = 1\nclose_sessions = false");
+    serve_resolved(&node.proxy, &spec, 1, &NodeSettings::default()).await;
+    let mut on_a = node.expect([true; 3], b'a').await;
+    node.follow(&Node::choice(&all[1]), Some(&all[1])).await;
+    node.expect([true; 3], b'b').await;
+    send(&mut on_a, [0]).await;
+    assert_eq!(receive(&mut on_a, 1).await, b"+");
+}
+
+#[tokio::test]
+async fn a_node_leaves_a_chosen_target_that_fails_only_without_a_leader() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all, "").await;
+    let on_a = node.expect([true; 3], b'a').await;
+    let led = Node::choice(&all[1]);
+    node.follow(&led, Some(&all[1])).await;
+    assert_closed(on_a).await;
+
+    all[1].fails.store(1, SeqCst);
+    node.follow(&led, None).await;
+    node.follow(&TargetOverrides { is_leaderless: true, ..led.clone() }, Some(&all[0])).await;
+    let on_a = node.expect([true, false, true], b'a').await;
+    node.follow(&led, None).await;
+    assert_closed(on_a).await;
+    all[1].fails.store(0, SeqCst);
+    node.expect([true; 3], b'b').await;
+}
+
+#[tokio::test]
+async fn a_node_moves_ahead_of_the_leader_after_a_drain_or_a_removal_but_not_while_it_is_behind() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all[..2], "").await;
+    let led = Node::choice(&all[0]);
+    let drained = [all[0].origin.address.to_string()].into();
+    node.follow(&TargetOverrides { drained, ..led.clone() }, Some(&all[1])).await;
+    node.follow(&led, Some(&all[0])).await;
+    node.serve(2, &all[1..2], "").await;
+    node.follow(&led, Some(&all[1])).await;
+    node.follow(&Node::choice(&all[2]), None).await;
 }
 
 #[tokio::test]

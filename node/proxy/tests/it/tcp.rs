@@ -214,7 +214,7 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
         pool.balance.panic_threshold = Some(30);
         pool.check = Check {
             kind: CheckKind::Tcp,
-            close_sessions: closes_sessions,
+            close_sessions: Some(closes_sessions),
             port: Some(health.local_addr().unwrap().port()),
             interval: Duration::from_millis(20),
             ..Check::default()

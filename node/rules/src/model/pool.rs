@@ -122,6 +122,11 @@ impl PoolSettings {
         }
     }
 
+    /// Whether TCP sessions end when their target is marked down, or a failover leaves it.
+    pub fn closes_sessions(&self) -> bool {
+        self.check.close_sessions.unwrap_or(self.balance.is_failover())
+    }
+
     /// The name of the pool's entry in `Strategies`. Failover leaves it one target to pick.
     pub fn strategy(&self) -> &str {
         if self.balance.is_failover() { "p2c" } else { self.balance.policy.name() }

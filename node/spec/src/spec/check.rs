@@ -44,8 +44,9 @@ pub struct Check {
     pub expect: Vec<(u16, u16)>,
     /// Service name for grpc.health.v1; empty = the whole server.
     pub service: String,
-    /// `true`: close TCP sessions when the check marks their target unhealthy.
-    pub close_sessions: bool,
+    /// Close TCP sessions when their target is marked unhealthy, or failover leaves it; default: only with failover.
+    #[setting(example = "true")]
+    pub close_sessions: Option<bool>,
     /// Payload of the datagram, for udp.
     pub send: String,
     /// Text that the response must contain, for http and udp; without it, a udp check passes unless the port is closed.

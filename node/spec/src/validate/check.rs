@@ -26,7 +26,7 @@ pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut F
             .add("check.service", CONTRADICTION, "`check.service` applies only to gRPC checks")
             .help("write `type = \"grpc\"` in the check");
     }
-    if *kind == CheckKind::None && *close_sessions {
+    if *kind == CheckKind::None && *close_sessions == Some(true) {
         let message = "health checks are disabled, so `close_sessions` has no effect";
         findings.add("check.close_sessions", CONTRADICTION, message);
     }

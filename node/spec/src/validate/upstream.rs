@@ -18,7 +18,7 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
             .add("check.port", CONTRADICTION, "a target is a Unix socket, which has no port to check")
             .help("leave `port` out: the socket itself is checked");
     }
-    if check.close_sessions && !listen.is_empty() && !has(Protocol::Tcp) {
+    if check.close_sessions == Some(true) && !listen.is_empty() && !has(Protocol::Tcp) {
         findings
             .add(
                 "check.close_sessions",

@@ -148,6 +148,28 @@ fn the_written_form_repeats_nothing_that_is_inherited() {
 }
 
 #[test]
+fn close_sessions_is_stored_as_false_only_for_a_failover_pool() {
+    let stored = |app: &str, own: &str| {
+        let text = format!(
+            "[[app]]\nname = 'db'\nlisten = [1, {{ port = 2, pool = 'b' }}]\ntargets = ['a:1']\n{app}\n\
+                     [app.pool.b]\ntargets = ['b:1']\n{own}"
+        );
+        let apps = parse(&text, Format::Toml).unwrap();
+        assert_round_trips(&apps);
+        let own = apps[0].pool["b"].check.as_ref().and_then(|check| check.close_sessions);
+        [apps[0].check.close_sessions, own]
+    };
+    let (closes, keeps, failover) =
+        ("check.close_sessions = true", "check.close_sessions = false", "balance = 'failover'");
+    assert_eq!(stored(keeps, ""), [None, None]);
+    assert_eq!(stored(closes, keeps), [Some(true), None]);
+    assert_eq!(stored(keeps, failover), [Some(false), None]);
+    assert_eq!(stored(failover, keeps), [None, Some(false)]);
+    assert_eq!(stored(closes, &format!("{keeps}\n{failover}")), [Some(true), Some(false)]);
+    assert_eq!(stored(keeps, &format!("check.fall = 1\n{failover}")), [None, Some(false)]);
+}
+
+#[test]
 fn a_wrong_value_is_reported_once_however_many_tables_inherit_it() {
     for app in ["{ interval = 'soon' }", "{ intervall = '1s' }", "{ rise = 0 }"] {
         assert_eq!(parse(&text("check", app, "{ fall = 1 }"), Format::Toml).unwrap_err().len(), 1, "{app}");

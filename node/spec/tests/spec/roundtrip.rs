@@ -186,7 +186,7 @@ fn check() -> impl Strategy<Value = Check> {
     (plain, option::of((rest, counts))).prop_map(|(plain, rest)| match rest {
         None => plain,
         Some(((host, port, interval, timeout), (rise, fall, expect))) => {
-            Check { host, port, interval, timeout, rise, fall, expect, close_sessions: true, ..plain }
+            Check { host, port, interval, timeout, rise, fall, expect, close_sessions: Some(true), ..plain }
         }
     })
 }

@@ -85,6 +85,7 @@ mod tests {
             digest: [0; 32],
             ports: vec![port(80, PortState::Listening), port(81, state)],
             targets: Vec::new(),
+            failover: Vec::new(),
             pins: 0,
             tally: Default::default(),
         };

@@ -25,7 +25,7 @@ use crate::{
     certificates,
     cluster::reports::Reports,
     coordinator::{
-        pace,
+        failover, pace,
         placement::{self, BalancedNodes, LivenessSets, PortLoads},
     },
     error::{ApiError, rejected},
@@ -97,7 +97,11 @@ async fn commit_specs(
     }
     for changed in &apps {
         let is_paused = shared.restrictions.is_paused(changed.app.as_str());
-        if is_paused && let Some(promotion) = pace::expedite_paused(&caller.fleet(), changed) {
+        let fleet = caller.fleet();
+        let drops_target = fleet.apps.get(&changed.app).is_some_and(|app| failover::drops_chosen_target(app));
+        if (is_paused || drops_target)
+            && let Some(promotion) = pace::expedite_unless_manual(&fleet, changed)
+        {
             // A rejection means that the rollout has ended in the meantime.
             drop(caller.propose(None, promotion).await?);
         }

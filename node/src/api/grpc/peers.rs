@@ -219,7 +219,7 @@ impl Peer for Service {
             stop_blockers: control.balancers.stop_blockers_of(from, wants_to_stop && !stopping),
             outranked: Some(cluster::convert::outranked_to_pb(&control.balancers.outranked(from, &rotation))),
             applied: replica.fleet().index,
-            failover_choices: control.reports.failover_choices(),
+            can_commit: replica.leader_term().is_some() && replica.has_quorum(),
             takes_changes: true,
             reached,
             is_double: false,

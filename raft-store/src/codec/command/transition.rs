@@ -47,6 +47,9 @@ pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coor
             let update = wire::RecordPresence { node: node.0, presence, why: why.clone() };
             (None, no_generation, Wire::RecordPresence(update))
         }
+        Transition::ChooseTarget { app, pool, chosen } => {
+            (Some(app), no_generation, Wire::ChooseTarget(crate::codec::fleet::write_chosen((pool, chosen))))
+        }
         Transition::Scale { app, replicas, short, reason } => {
             let scale = wire::Scale { replicas: *replicas, short: *short, reason: reason.clone() };
             (Some(app), no_generation, Wire::Scale(scale))
@@ -147,6 +150,10 @@ pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition
         }
         wire::Transition::RecordPresence(wire::RecordPresence { node, presence: number, why }) => {
             Transition::RecordPresence { node: NodeId(node), presence: read_liveness(number)?, why }
+        }
+        wire::Transition::ChooseTarget(choice) => {
+            let (pool, chosen) = crate::codec::fleet::read_chosen(choice);
+            Transition::ChooseTarget { app: app?, pool, chosen }
         }
         wire::Transition::Scale(wire::Scale { replicas, short, reason }) => {
             Transition::Scale { app: app?, replicas, short, reason }

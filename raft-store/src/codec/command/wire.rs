@@ -564,7 +564,10 @@ pub(crate) struct Coordinate {
     pub(crate) app: String,
     #[prost(uint64, tag = "3")]
     pub(crate) generation: u64,
-    #[prost(oneof = "Transition", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31, 32, 33, 34")]
+    #[prost(
+        oneof = "Transition",
+        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31, 32, 33, 34, 35"
+    )]
     pub(crate) transition: Option<Transition>,
 }
 
@@ -606,6 +609,8 @@ pub(crate) enum Transition {
     Adopt(Reason),
     #[prost(message, tag = "34")]
     Replace(Empty),
+    #[prost(message, tag = "35")]
+    ChooseTarget(crate::codec::fleet::wire::ChosenTarget),
 }
 
 #[derive(Clone, PartialEq, Message)]

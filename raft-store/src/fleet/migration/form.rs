@@ -162,5 +162,6 @@ pub(super) fn of_transition(transition: &Transition) -> Form {
         Transition::AwaitPromotion { .. } | Transition::Adopt { .. } | Transition::Replace { .. } => {
             Form::New("a step of a rollout")
         }
+        Transition::ChooseTarget { .. } => Form::New("the choice of a failover pool"),
     }
 }

@@ -285,7 +285,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     let steps = vec((arbitrary_node(), arbitrary_step()), 0..4);
     let about =
         (arbitrary_app(), arbitrary_generation(), arbitrary_node(), ".{0,5}", arbitrary_desired(), steps);
-    (0..19_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
+    (0..20_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
         0 => Transition::Advance { app, generation, steps, why: reason },
         1 => Transition::Complete { app, generation },
         2 | 11 | 12 => Transition::RollBack { app, generation, reason },
@@ -299,6 +299,10 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
         16 => Transition::AwaitPromotion { app, generation },
         17 => Transition::Adopt { app, generation, reason },
         18 => Transition::Replace { app, generation },
+        19 => {
+            let chosen = flotilla_raft_store::ChosenTarget { target: "db:1".to_owned(), address: reason };
+            Transition::ChooseTarget { app, pool: "default".to_owned(), chosen }
+        }
         8 => Transition::ChoosePorts { node, app, generation, taken: vec![20_000, 20_002] },
         9 => {
             let phases = [DrainPhase::Quiet, DrainPhase::Draining, DrainPhase::Empty, DrainPhase::Cut];

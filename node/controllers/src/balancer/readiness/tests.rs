@@ -209,6 +209,7 @@ fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_inte
                 let one = GenerationReport {
                     targets: targets(state),
                     can_respond: !is_down,
+                    failover: Vec::new(),
                     is_rising: false,
                     ..(*report.generations[&key]).clone()
                 };

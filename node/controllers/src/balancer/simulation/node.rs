@@ -373,6 +373,7 @@ impl Generation {
                 resolution: Resolution::Resolved,
                 endpoints: vec![endpoint],
             }],
+            failover: Vec::new(),
             pins: 0,
             tally: Default::default(),
         }

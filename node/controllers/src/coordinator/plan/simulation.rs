@@ -568,6 +568,7 @@ fn kind(transition: &Transition) -> &'static str {
         Transition::ChoosePorts { .. } => "choose ports",
         Transition::AdvanceDrain { .. } => "drain",
         Transition::RecordPresence { .. } => "presence",
+        Transition::ChooseTarget { .. } => "choose target",
         Transition::Scale { .. } => "scale",
     }
 }

@@ -505,6 +505,9 @@ impl Scenario {
             Transition::RecordPresence { node, presence, why } => {
                 format!("{} is {}: {why}", name(node), format!("{presence:?}").to_lowercase())
             }
+            Transition::ChooseTarget { app, pool, chosen } => {
+                format!("choose {chosen} for pool {pool} of {app}")
+            }
             Transition::Scale { app, replicas, short, reason } => {
                 format!("scale {app} to {replicas}, {short} short: {reason}")
             }

@@ -7,7 +7,7 @@ use flotilla_proxy::{Dependency, GenerationStats};
 use flotilla_raft_store::{GenerationId, PortId};
 use flotilla_spec::AppName;
 
-use super::member::port;
+use super::{failover, member::port};
 use crate::{
     cluster::{
         observed::{
@@ -28,7 +28,6 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         begun_per_second: load.requests_per_second,
     });
     v1::NodeLoad {
-        failover_choices: load.failover_choices.clone(),
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
         cpu_percent: load.cpu_percent,
         apps: apps.collect(),
@@ -49,7 +48,6 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         Ok((app, AppLoad { connections, requests_per_second }))
     });
     Ok(NodeLoad {
-        failover_choices: load.failover_choices,
         quiet_for: Duration::from_millis(load.quiet_ms),
         cpu_percent: load.cpu_percent,
         apps: apps.collect::<Result<_, MalformedMessage>>()?,
@@ -87,6 +85,7 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
             targets: report.targets.iter().map(target_to_pb).collect(),
             taken_ports: report.taken_ports.iter().copied().map(u32::from).collect(),
             probes: report.probes.iter().map(probe_to_pb).collect(),
+            failover: report.failover.iter().map(failover::to_pb).collect(),
             repairs: report.repairs,
             can_respond: Some(report.can_respond),
             is_rising: report.is_rising,
@@ -137,6 +136,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
                 can_respond: report.can_respond.unwrap_or_default(),
                 is_rising: report.is_rising,
                 taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
+                failover: report.failover.into_iter().map(failover::from_pb).collect(),
                 probes,
                 repairs: report.repairs,
             }),
@@ -528,7 +528,6 @@ mod tests {
             is_stalled: true,
             panics: 7,
             old_processes: vec![v1::OldProcess { pid: 3, connections: 1, ..Default::default() }],
-            failover_choices: vec![u64::MAX],
             concerns: vec!["a file is missing".to_owned()],
             has_inexact_limits: true,
             expiring: vec![v1::ExpiringCertificate {

@@ -162,6 +162,7 @@ mod tests {
             digest: [0; 32],
             in_use: 0,
             targets: Vec::new(),
+            failover: Vec::new(),
             taken_ports: Vec::new(),
             can_respond: true,
             is_rising: false,

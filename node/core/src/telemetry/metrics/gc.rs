@@ -165,6 +165,7 @@ mod tests {
                 resolution: Resolution::Resolved,
                 endpoints: Vec::new(),
             }],
+            failover: Vec::new(),
             pins: 0,
             tally: Default::default(),
         };

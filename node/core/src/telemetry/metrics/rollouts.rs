@@ -112,6 +112,7 @@ impl RolloutOutcome {
             | Transition::ChoosePorts { .. }
             | Transition::AdvanceDrain { .. }
             | Transition::RecordPresence { .. }
+            | Transition::ChooseTarget { .. }
             | Transition::Scale { .. } => return None,
         };
         let started = rollout(app, *generation)?.started;

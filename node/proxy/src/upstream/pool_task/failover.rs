@@ -1,4 +1,4 @@
-//! `balance = "failover"`: chooses the one server of a pool that gets its traffic.
+//! `balance = "failover"`: applies the [rules](failover) to a pool, and closes the sessions of the servers that it leaves.
 //!
 //! Only health checks, drains and the order of the targets decide. A failed connect never leads to another server, and
 //! neither does a server that has not been checked yet: either could give a database two writers.
@@ -13,13 +13,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::{
-    PoolTask,
+    EndpointState, PoolTask,
     target::{FamilyPreference, TargetAddress},
 };
 use crate::{
     limit::lock,
     upstream::{
-        Endpoint, NamedAddress, PoolServices, Resolution, Upstream,
+        Endpoint, NamedAddress, Resolution, Upstream,
+        failover::{self, State, Status},
         known_healthy::{self, HealthyGuard},
         lineage::Lineage,
         select::Selection,
@@ -31,6 +32,8 @@ use crate::{
 #[derive(Default)]
 pub(in crate::upstream) struct SharedChoice {
     active: Option<Active>,
+    /// The last choice of the fleet that the serving version has listed.
+    followed: Option<failover::Server>,
     /// Counts the changes of `active`.
     epoch: u64,
     serving: Weak<Upstream>,
@@ -42,15 +45,11 @@ struct Active {
     server: NamedAddress,
     /// Empty while it gets no traffic.
     addresses: Vec<NamedAddress>,
-    /// Whether it was chosen only because a version does not list the one before, so that a rollback returns there.
-    is_forced: bool,
     /// The targets that rank no lower than the server, and have not got the traffic after a check. Only these need `rise`
     /// passes to take it, so that a change of the targets applies as soon as it is served.
     passed_over: Vec<Arc<str>>,
     /// Tells the process that replaces this one. `None` once the app has left this proxy.
     guard: Option<HealthyGuard>,
-    /// Tells other nodes, unless the pool fails back.
-    report: Option<HealthyGuard>,
 }
 
 /// What one version of a pool remembers.
@@ -100,7 +99,7 @@ impl Upstream {
     pub(crate) fn end_serving(&self) {
         let Some(mut shared) = self.choice.get().map(|shared| lock(shared)) else { return };
         let Some(active) = &mut shared.active else { return };
-        (active.addresses, active.guard, active.report) = (Vec::new(), None, None);
+        (active.addresses, active.guard) = (Vec::new(), None);
         shared.serving = Weak::new();
         shared.announce();
     }
@@ -111,33 +110,6 @@ struct Server {
     /// The index of its target.
     target: usize,
     addresses: Vec<(NamedAddress, State)>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
-    Up,
-    /// Up with fewer than `rise` passes in a row, which a target that was passed over needs to take the traffic from a
-    /// working server.
-    Rising,
-    Unchecked,
-    Down,
-}
-
-impl State {
-    fn is_up(self) -> bool {
-        matches!(self, Self::Up | Self::Rising)
-    }
-}
-
-/// Returns the index of the server that gets the traffic. `current` had it last.
-fn choose(states: &[State], current: Option<usize>, failback: bool) -> Option<usize> {
-    let wanted = match current.filter(|index| states[*index] != State::Down) {
-        Some(index) => {
-            states[..index].iter().position(|state| failback && matches!(state, State::Up | State::Unchecked))
-        }
-        None => states.iter().position(|state| *state != State::Down),
-    };
-    wanted.into_iter().chain(current).find(|index| states[*index].is_up())
 }
 
 impl Server {
@@ -151,8 +123,11 @@ impl Server {
 }
 
 impl PoolTask {
-    /// Like `select_endpoints`. Also returns the tokens of the sessions that must close once that is published.
-    pub(super) fn select_active(&mut self) -> (Vec<Endpoint>, Selection, Vec<Arc<CancellationToken>>) {
+    /// Like `select_endpoints`. Also returns the tokens of the sessions that must close once that is published, and the
+    /// status for the leader.
+    pub(super) fn select_active(
+        &mut self,
+    ) -> (Vec<Endpoint>, Selection, Vec<Arc<CancellationToken>>, Option<Status>) {
         let servers = self.servers();
         let shared = Arc::clone(self.upstream.choice.get().expect("`PoolTask::new` has set it"));
         let mut shared = lock(&shared);
@@ -163,13 +138,21 @@ impl PoolTask {
         let failback = self.config.balance.failback && !has_one_primary;
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let may_have_stayed = current.is_none() && servers.iter().any(|server| server.id().is_none());
-        let chosen = choose(&states, current, failback)
+        let own = failover::choose(&states, current, failback)
             .filter(|index| !may_have_stayed || failback && states[*index] == State::Up);
-        let chosen = chosen.map(|index| &servers[index]);
+        let named =
+            Vec::from_iter(servers.iter().map(|server| self.name(server)).zip(states.iter().copied()));
+        let held = self.overrides.chosen.get(&self.pool);
+        let index = held.map_or(own, |held| self.follow_fleet(&named, held, own, &mut shared));
+        let has_moved = held.is_some_and(|held| current != failover::find(&named, held));
+        let active = index.map(|index| named[index].0.clone());
+        let status = Status { pool: self.pool.clone(), servers: named, failback, active };
+        let chosen = index.map(|index| &servers[index]);
         if let Some(server) = chosen {
-            self.activate(server, &servers, failback, &mut shared);
+            self.activate(server, &servers, &mut shared);
         } else if self.decides(&shared)
-            && current.map_or(!states.contains(&State::Unchecked), |index| states[index] == State::Down)
+            && (has_moved
+                || current.map_or(!states.contains(&State::Unchecked), |index| states[index].is_out()))
         {
             // Traffic has left the server, although no other can take it.
             if shared.active.as_mut().is_some_and(|active| !std::mem::take(&mut active.addresses).is_empty())
@@ -189,7 +172,29 @@ impl PoolTask {
             reserve: indexes.map(|(index, _)| index).collect(),
             ..Selection::default()
         };
-        (endpoints, selection, displaced)
+        (endpoints, selection, displaced, Some(status))
+    }
+
+    fn name(&self, server: &Server) -> failover::Server {
+        let address = server.id().map(ToString::to_string).unwrap_or_default();
+        failover::Server { target: self.targets[server.target].label.to_string(), address }
+    }
+
+    /// A node that loses the chosen target to a change moves on at once, because the leader is about to do the same. One
+    /// that has never had it is behind, and must not become a second writer.
+    fn follow_fleet(
+        &self,
+        servers: &[(failover::Server, State)],
+        chosen: &failover::Server,
+        own: Option<usize>,
+        shared: &mut SharedChoice,
+    ) -> Option<usize> {
+        let is_listed = self.targets.iter().any(|target| *target.label == *chosen.target);
+        if is_listed && self.decides(shared) {
+            shared.followed = Some(chosen.clone());
+        }
+        let is_removed = !is_listed && shared.followed.as_ref() == Some(chosen);
+        failover::follow(servers, chosen, own, own.filter(|_| self.overrides.is_leaderless || is_removed))
     }
 
     /// Returns the state of each server. A primary that another one supersedes counts as down.
@@ -211,19 +216,10 @@ impl PoolTask {
     /// Returns the index of the server that had the traffic last.
     fn current(&self, servers: &[Server], shared: &SharedChoice) -> Option<usize> {
         let find = |id: &NamedAddress| servers.iter().position(|server| server.id() == Some(id));
-        let mut known = [shared.active.as_ref().map(|active| &active.server), self.choice.server.as_ref()];
-        if shared.active.as_ref().is_some_and(|active| active.is_forced) {
-            known.reverse();
-        }
-        let PoolServices { healthy, choices_elsewhere, .. } = &self.upstream.services;
-        let first = |was_active: &dyn Fn(u64) -> bool| {
-            servers.iter().position(|server| server.id().is_some_and(|id| was_active(self.active_id(id))))
-        };
-        let here =
-            || known.into_iter().flatten().find_map(find).or_else(|| first(&|id| healthy.contains(id)));
-        let elsewhere = || first(&|id| lock(choices_elsewhere).contains(&id));
-        let has_left = shared.active.as_ref().is_some_and(|active| active.guard.is_none());
-        if has_left { elsewhere().or_else(here) } else { here().or_else(elsewhere) }
+        let known = [shared.active.as_ref().map(|active| &active.server), self.choice.server.as_ref()];
+        let was_active = |id: &NamedAddress| self.upstream.services.healthy.contains(self.active_id(id));
+        let before_reload = || servers.iter().position(|server| server.id().is_some_and(was_active));
+        known.into_iter().flatten().find_map(find).or_else(before_reload)
     }
 
     fn active_id(&self, server: &NamedAddress) -> u64 {
@@ -234,7 +230,7 @@ impl PoolTask {
         shared.serving.as_ptr() == Arc::as_ptr(&self.upstream)
     }
 
-    fn activate(&mut self, server: &Server, all: &[Server], failback: bool, shared: &mut SharedChoice) {
+    fn activate(&mut self, server: &Server, all: &[Server], shared: &mut SharedChoice) {
         self.choice.server = server.id().cloned();
         let Some(id) = server.id().filter(|_| self.decides(shared)) else { return };
         let rank = |index: usize| (self.targets[index].is_backup, index);
@@ -247,13 +243,8 @@ impl PoolTask {
         let active = Active {
             server: id.clone(),
             addresses: server.addresses.iter().map(|(address, _)| address.clone()).collect(),
-            is_forced: shared.active.as_ref().is_some_and(|before| match before.server == *id {
-                true => before.is_forced,
-                false => all.iter().all(|other| other.id() != Some(&before.server)),
-            }),
             passed_over: passed_over.map(|(_, target)| Arc::clone(&target.label)).collect(),
             guard: Some(self.upstream.services.healthy.insert(self.active_id(id))),
-            report: (!failback).then(|| self.upstream.services.choices.insert(self.active_id(id))),
         };
         match shared.active.replace(active).map(|before| before.server) {
             Some(from) if from == *id => return,
@@ -316,49 +307,13 @@ impl PoolTask {
     }
 
     fn state(&self, one: &TargetAddress) -> State {
-        let health = &self.endpoints[&one.address].health;
+        let EndpointState { health, is_loop, .. } = &self.endpoints[&one.address];
         match health.available() {
-            _ if self.weight(one) == 0 => State::Down,
+            _ if self.weight(one) == 0 && !is_loop => State::Drained,
             Some(true) if health.is_rising(self.check.rise) => State::Rising,
             Some(true) => State::Up,
             Some(false) => State::Down,
             None => State::Unchecked,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_server_that_is_up_is_chosen_once_all_before_it_are_known_to_be_down() {
-        // `+` is up, `~` rising, `-` down and `?` unchecked. The last two columns are with and without failback.
-        for (text, current, expected) in [
-            ("", None, [None, None]),
-            ("++", None, [Some(0), Some(0)]),
-            ("-++", Some(0), [Some(1), Some(1)]),
-            ("--", Some(0), [None, None]),
-            ("?+", None, [None, None]),
-            ("-?+", Some(0), [None, None]),
-            ("?+", Some(1), [Some(1), Some(1)]),
-            ("++", Some(1), [Some(0), Some(1)]),
-            ("+?", Some(1), [Some(0), None]),
-            ("+-+", Some(1), [Some(0), Some(0)]),
-            ("~+", None, [Some(0), Some(0)]),
-            ("~+", Some(0), [Some(0), Some(0)]),
-            ("~~", Some(1), [Some(1), Some(1)]),
-            ("~?", Some(1), [None, None]),
-            ("~-", Some(1), [Some(0), Some(0)]),
-        ] {
-            let states = Vec::from_iter(text.chars().map(|state| match state {
-                '+' => State::Up,
-                '~' => State::Rising,
-                '-' => State::Down,
-                _ => State::Unchecked,
-            }));
-            let chosen = [true, false].map(|failback| choose(&states, current, failback));
-            assert_eq!(chosen, expected, "{text} after {current:?}");
         }
     }
 }

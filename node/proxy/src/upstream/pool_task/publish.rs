@@ -24,11 +24,11 @@ impl PoolTask {
     /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
     pub(super) fn publish(&mut self) -> bool {
         self.published_at = Instant::now();
-        let (endpoints, selection, displaced) = match self.config.balance.is_failover() {
+        let (endpoints, selection, displaced, failover) = match self.config.balance.is_failover() {
             true => self.select_active(),
             false => {
                 let (endpoints, selection) = self.select_endpoints();
-                (endpoints, selection, self.follow_choice())
+                (endpoints, selection, self.follow_choice(), None)
             }
         };
         let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;
@@ -63,7 +63,11 @@ impl PoolTask {
             }
             old_status.store(Arc::new(status));
         }
-        !(is_same_set && is_same_status)
+        let is_same_failover = self.upstream.failover().as_deref() == failover.as_ref();
+        if !is_same_failover {
+            self.upstream.failover.store(failover.map(Arc::new));
+        }
+        !(is_same_set && is_same_status && is_same_failover)
     }
 
     /// Returns when the published weight of an endpoint in slow start is outdated. That may be in the past.
