@@ -160,6 +160,13 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          anyway.",
     ),
     explanation(
+        "E0313",
+        "a new target fails its check",
+        "`target set` has changed nothing, because a new target does not resolve or fails its health check on the named \
+         node. Start the server, or check the network between them. If it only needs longer than 30 seconds to start, \
+         raise --timeout.",
+    ),
+    explanation(
         "E0320",
         "there is no such balancer",
         "No load balancer with this name was added, or it has been removed. `flotilla balancer list` lists them.",
