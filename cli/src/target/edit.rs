@@ -249,6 +249,7 @@ async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure>
 
 /// Returns the targets of the versions that are in one of `states` on some node.
 fn targets_in(description: &AppDescription, states: &[Readiness]) -> BTreeSet<String> {
-    let versions = description.nodes.iter().filter(|node| states.contains(&node.readiness()));
+    let versions =
+        description.nodes.iter().filter(|node| node.readiness().is_some_and(|it| states.contains(&it)));
     versions.flat_map(|node| &node.targets).map(|one| one.target.clone()).collect()
 }
