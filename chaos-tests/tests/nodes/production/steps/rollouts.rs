@@ -196,7 +196,7 @@ pub(super) async fn renew_deployer_token() {
     std::fs::write(format!("{WORK}/ci.token"), token).unwrap();
 }
 
-/// Does what a deploy script does to the backends of two apps.
+/// Does what a deploy script does to the backends of three apps.
 pub(super) async fn replace_backends(_: &mut Deployment) {
     let targets = async |app: &str| -> Vec<String> {
         let listed = flotilla(&format!("target list {app} -o json")).await.json();
@@ -212,5 +212,17 @@ pub(super) async fn replace_backends(_: &mut Deployment) {
     flotilla(&format!("target remove api {spare} --pool default")).await;
     for target in [spare, &spare.replace(".32:", ".31:")] {
         flotilla(&format!("target set api {target}")).await;
+    }
+    // A switchover of the database, and back. The pause lets the transactions end first.
+    for (action, from, to) in [("drain", 71, 72), ("undrain", 72, 71)] {
+        flotilla("app pause postgres --max 1m").await.assert_contains("nothing is in flight");
+        flotilla(&format!("target {action} postgres 10.0.1.71:5432 --wait")).await;
+        let event = format!("failover of pool `default` from 10.0.1.{from}:5432 to 10.0.1.{to}:5432");
+        wait_until("the leader has chosen the other server", async || {
+            let events = flotilla("events postgres").await.stdout;
+            if events.contains(&event) { Ok(()) } else { Err(events) }
+        })
+        .await;
+        flotilla("app resume postgres").await;
     }
 }

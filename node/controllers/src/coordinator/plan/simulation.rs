@@ -13,9 +13,9 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
+    ApplyApp, Availability, Change, Fleet, GenerationState, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
 };
-use flotilla_spec::{AppName, Replicas, RolloutStrategy};
+use flotilla_spec::{AppName, Replicas, RolloutStrategy, Target};
 
 use super::{Plan, plan, plan_apps, rollback::is_stable_dead};
 use crate::{
@@ -161,7 +161,7 @@ impl Simulation {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         let id = self.random.pick(&ids);
         let name = app(self.random.pick(&APPS));
-        match self.random.below(40) {
+        match self.random.below(42) {
             0..6 => self.change_app(&name),
             6 => self.apply_as_user(Change::DeleteApp { app: name, if_version: None }),
             7 => {
@@ -210,6 +210,7 @@ impl Simulation {
                 self.stalled_until = Some(self.log.now.0 + 1_700);
                 self.step(Duration::from_millis(1_700), 20);
             }
+            40.. => self.add_target(&name),
             33 if self.nodes.len() > 3 => {
                 self.apply_as_user(Change::SetAvailability { node: id, availability: Availability::Left });
                 self.nodes.remove(&id);
@@ -260,6 +261,24 @@ impl Simulation {
         let spec = spec(name.as_str(), &listen, &tables);
         let placed = self.placed(name, &spec);
         self.apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+    }
+
+    /// Edits all versions of a running rollout, which must neither end it nor move traffic.
+    fn add_target(&mut self, name: &AppName) {
+        let before = self.log.fleet.clone();
+        let Some(record) = before.candidate(name).and(before.apps.get(name)) else { return };
+        let target = Target::new(&format!("added{}:80", before.index), 1);
+        let live = before.generations_of(name).filter(|(_, it)| it.state <= GenerationState::Serving);
+        let specs = live.map(|(generation, record)| {
+            let mut spec = flotilla_spec::AppSpec::clone(&record.spec);
+            spec.targets.push(target.clone());
+            (generation, spec)
+        });
+        let (app, if_version, specs) = (name.clone(), record.version, specs.collect());
+        self.log.apply(Change::AmendApp { app, if_version, specs }).unwrap();
+        self.trace(|| format!("user: adds a target to {name}"));
+        let after = &self.log.fleet;
+        assert_eq!((&after.rollouts, &after.assignments), (&before.rollouts, &before.assignments));
     }
 
     fn placed(&self, name: &AppName, spec: &flotilla_spec::AppSpec) -> Vec<NodeId> {
