@@ -154,7 +154,7 @@ impl<'a> Targets<'a> {
             Coverage::Main
         } else if main.iter().any(works) {
             Coverage::MainInPanic
-        } else if pools_with_traffic(self.spec, self.spec).iter().any(works) {
+        } else if pools_with_traffic(self.spec, &without_root_prefixes(self.spec)).iter().any(works) {
             Coverage::SomeRoutes
         } else {
             Coverage::Nothing

@@ -690,7 +690,15 @@ mod tests {
                 spec: &spec,
                 reports: &target_reports(&spec, &down),
             };
-            for (targets, waits) in [(&down[..0], is_required), (&down[..], false)] {
+            let endpoint = flotilla_proxy::EndpointStatus {
+                address: flotilla_proxy::Address::Inet(([10, 0, 0, 1], 80).into()),
+                available: Some(true),
+                last_error: None,
+                ejected: false,
+                is_terminating: false,
+            };
+            let up = [TargetStatus { endpoints: vec![endpoint], ..down[0].clone() }];
+            for (targets, waits) in [(&up, is_required), (&down, false)] {
                 let reason = unhealthy_pools(
                     new,
                     &[&down[0]],

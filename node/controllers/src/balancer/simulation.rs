@@ -3,7 +3,7 @@
 //! - No voluntary operation costs a request.
 //! - A node that starts opens no port with a version that was replaced while it was down.
 //! - After a failure, an app that some node can answer for is reachable again within `balancer_delay` and a bound. If
-//!   none can, clients still reach a node, for its error page. No node gives up a version that works for one that does not.
+//!   none can, clients still reach a node, for its error page. No node gives up a version that works for a newer one that does not.
 //!
 //! The planner, the gate, the placement, the agent's decisions and the readiness are the production code. Raft is replaced by one
 //! log, which each node applies with a lag. `SEED=7` runs one seed and prints a trace; `SEEDS=2000` runs more.
@@ -509,7 +509,10 @@ impl Simulation {
             |id: &NodeId| responds(id) && self.nodes[id].routes(name).iter().all(|route| works(*id, route));
         for id in self.nodes.keys().filter(|_| self.has_failure) {
             let since = self.answering_since.remove(&(*id, name.clone()));
-            let has_lost_version = since.is_some() && responds(id) && !answers(id);
+            // A failed rollout returns to the stable version on all nodes, if that works on any.
+            let fleet = &self.nodes[id].fleet;
+            let has_returned = || fleet.has_failed_apply(&fleet.apps[name]);
+            let has_lost_version = since.is_some() && responds(id) && !answers(id) && !has_returned();
             assert!(!has_lost_version, "node {id} has given up a version of {name} that works");
             let since = since.unwrap_or_else(Instant::now);
             self.answering_since.extend(answers(id).then_some(((*id, name.clone()), since)));

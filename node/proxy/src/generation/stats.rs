@@ -320,9 +320,9 @@ mod tests {
     #[test]
     fn a_client_that_disconnects_counts_only_after_a_wait() {
         let stats = stats();
-        for (millis, resets) in [(999, 0), (1_000, 1)] {
+        for (millis, abandoned) in [(999, 0), (1_000, 1)] {
             stats.record_request(RequestOutcome::Abandoned, Duration::from_millis(millis), None);
-            assert_eq!(stats.shared.sum().resets, resets);
+            assert_eq!(stats.shared.sum().abandoned, abandoned);
         }
     }
 }

@@ -351,8 +351,10 @@ impl ActiveRollout<'_> {
     /// No deadline runs while a rollout waits for a person, or a first version for its targets, or before a new leader has
     /// the reports.
     fn has_deadlines(&self) -> bool {
+        let is_written = self.policy().healthy_deadline.is_some()
+            || self.policy().progress_deadline != flotilla_spec::Rollout::default().progress_deadline;
         !self.rollout.waits_for_a_person()
-            && (self.rollout.from.is_some() || self.policy().healthy_deadline.is_some())
+            && (self.rollout.from.is_some() || is_written)
             && self.view.observed.grace_period_elapsed()
     }
 

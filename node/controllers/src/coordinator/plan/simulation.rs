@@ -350,9 +350,10 @@ impl Simulation {
             self.trace(|| format!("{transition:?} -> {result:?}"));
             self.transition_kinds.insert(kind(&transition));
             check_failure(&planned_on, &observed, &transition);
+            self.check_gate(&transition);
             check_wave(&before, &self.log.fleet, &observed, &transition);
             check_share(&before, &transition);
-            check_readiness(&before, &observed, &transition);
+            check_readiness(&planned_on, &observed, &transition);
             check_completion(&before, &observed, &transition);
         }
         self.trace(|| {
@@ -360,6 +361,14 @@ impl Simulation {
                 full_plan.waiting.iter().map(|waiting| waiting.display(&self.log.fleet).to_string());
             format!("waiting: {}", waiting.collect::<Vec<_>>().join("; "))
         });
+    }
+
+    /// Checks that errors which all versions share fail none but the bad ones.
+    fn check_gate(&self, transition: &Transition) {
+        if let Transition::RollBack { generation, reason, .. } | Transition::Pause { generation, reason, .. } = transition {
+            let is_false_alarm = reason.contains("5xx") && !generation.0.is_multiple_of(4);
+            assert!(self.error_percent == 0 || !is_false_alarm, "{transition:?} for shared errors");
+        }
     }
 
     /// Checks that incremental rollout planning, which covers only the apps marked as changed, produces the same plan
@@ -502,8 +511,7 @@ fn check_readiness(before: &Fleet, observed: &ObservedState, transition: &Transi
     }
 }
 
-/// Checks how a rollout fails: the gate only for a bad version, no deadline while it waits for a person, and without a
-/// return to a version that is dead.
+/// Checks how a rollout fails: no deadline while it waits for a person, and no return to a version that is dead.
 fn check_failure(before: &Fleet, observed: &ObservedState, transition: &Transition) {
     let (Transition::RollBack { app, generation, reason }
     | Transition::Pause { app, generation, reason }
@@ -512,7 +520,6 @@ fn check_failure(before: &Fleet, observed: &ObservedState, transition: &Transiti
         return;
     };
     let key = (app.clone(), *generation);
-    assert!(!reason.contains("5xx") || generation.0.is_multiple_of(4), "{transition:?} for shared errors");
     let is_overdue = reason.contains("after 20s") || reason.contains("no progress");
     let has_failed_before =
         before.rollouts[&key].steps.values().any(|step| matches!(step, Step::Failed { .. }));

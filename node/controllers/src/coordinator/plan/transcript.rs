@@ -47,7 +47,7 @@ use crate::{
         AppLoad, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, ProbeKind,
         ProbeReport, ProbeState, Readiness,
     },
-    coordinator::{placement, traffic_window::BakeWindows},
+    coordinator::{pace::gated_generations, placement, traffic_window::BakeWindows},
     testing::{TestLog, app, expected_report, member, report, spec},
 };
 
@@ -377,7 +377,13 @@ impl Scenario {
                 ..NodeLoad::default()
             });
             let connections = node.connections;
-            let stats = node.stats.clone();
+            // A node reports both versions of a gated rollout from its start.
+            let mut stats = node.stats.clone();
+            for name in self.log.fleet.apps.keys() {
+                for generation in gated_generations(&self.log.fleet, name).into_iter().flatten() {
+                    stats.entry((name.clone(), generation)).or_default();
+                }
+            }
             (
                 *id,
                 ObservedNode {

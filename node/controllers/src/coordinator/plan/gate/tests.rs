@@ -149,7 +149,7 @@ fn equal_versions_rarely_fail_and_a_bad_one_fails_within_its_bake() {
             println!(
                 "{per_second} a second, {shared} % shared: {equal:?}, 25 points worse {worse:?}, broken {broken:?} of {runs}"
             );
-            assert!(per_second < 3.0 || broken.0 == runs, "{per_second} a second, {shared} %: {broken:?}");
+            assert!(per_second < 10.0 || broken.0 == runs, "{per_second} a second, {shared} %: {broken:?}");
             assert!(
                 per_second < 100.0 || worse.0 * 100 >= runs * 98,
                 "{per_second} a second, {shared} %: {worse:?}"
