@@ -10,7 +10,7 @@ extern crate flotilla_panics as tokio;
 
 use flotilla_node_certificates as certificates;
 use flotilla_node_controllers::{
-    agent, balancer, bundles, cache_purges, coordinator, health, limits, oidc_sessions, restrictions,
+    agent, balancer, bundles, cache_purges, coordinator, health, limits, oidc_sessions, pace, restrictions,
     withdrawal,
 };
 #[cfg(test)]

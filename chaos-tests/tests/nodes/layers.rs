@@ -17,7 +17,7 @@ fn the_node_is_layered() {
         ("node/core/src", "host config telemetry error migration security raft cluster"),
         (
             "node/controllers/src",
-            "migration withdrawal bundles cache_purges limits balancer restrictions oidc_sessions agent coordinator health",
+            "migration pace withdrawal bundles cache_purges limits balancer restrictions oidc_sessions agent coordinator health",
         ),
         ("node/src", "config explain api standalone node"),
     ] {

@@ -23,7 +23,6 @@ mod dirty_set;
 pub mod failover;
 pub(crate) mod liveness;
 mod overrides;
-pub mod pace;
 pub mod placement;
 pub mod plan;
 mod reservations;

@@ -20,6 +20,7 @@ pub mod coordinator;
 pub mod limits;
 pub mod migration;
 pub mod oidc_sessions;
+pub mod pace;
 pub mod restrictions;
 pub mod withdrawal;
 

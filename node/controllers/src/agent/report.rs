@@ -22,7 +22,7 @@ use crate::{
         observed::{Generations, ImpairedApps, NodeLoad, Outranked, RunningState, delta},
         reports::{GenerationReports, Report, Reports},
     },
-    coordinator::pace,
+    pace,
     raft::{
         elections::is_voter,
         liveness::STUCK_AFTER,

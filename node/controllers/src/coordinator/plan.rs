@@ -19,13 +19,11 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::AppName;
 
-use super::{
-    pace,
-    placement::{BalancedNodes, LivenessSets, PortLoads},
-};
+use super::placement::{BalancedNodes, LivenessSets, PortLoads};
 use crate::{
     balancer::leaving::LeavingNode,
     cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
+    pace,
 };
 
 mod cleanup;

@@ -11,8 +11,10 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Step, Timestamp};
 use flotilla_spec::AppName;
 
-use super::pace::gated_generations;
-use crate::cluster::observed::{BakeWindow, ObservedNode, add, delta};
+use crate::{
+    cluster::observed::{BakeWindow, ObservedNode, add, delta},
+    pace::gated_generations,
+};
 
 /// A window that slides keeps at least this time, and this many requests of the candidate.
 const SPAN_MIN: Duration = Duration::from_secs(60);

@@ -4,7 +4,7 @@ use flotilla_raft_store::{Fleet, GenerationState, NodeId, RolloutState};
 use flotilla_spec::AppName;
 
 use super::fake_proxy::FakeProxy;
-use crate::coordinator::pace;
+use crate::pace;
 
 /// Whether a rollout is blocked until a user promotes or resumes it, or waits for another app's rollout that is blocked
 /// in this way.

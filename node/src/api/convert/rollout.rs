@@ -13,9 +13,10 @@ use super::{
 use crate::{
     api::migration,
     cluster::{observed::Obstacle, reports::Reports},
-    coordinator::{pace, plan::WaitStatus},
+    coordinator::plan::WaitStatus,
     error::MalformedMessage,
     health::NO_LEADER,
+    pace,
 };
 
 /// Converts the rollout of a config generation to protobuf. `waiting` lists what rollouts are waiting for, and must be

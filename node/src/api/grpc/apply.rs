@@ -25,10 +25,11 @@ use crate::{
     certificates,
     cluster::reports::Reports,
     coordinator::{
-        failover, pace,
+        failover,
         placement::{self, BalancedNodes, LivenessSets, PortLoads},
     },
     error::{ApiError, rejected},
+    pace,
     security::teams::{Scope, lost_traffic, new_uses_of_teams, routes_behind_domains},
 };
 

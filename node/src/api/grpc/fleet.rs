@@ -30,10 +30,11 @@ use crate::{
     },
     balancer::{self, validate},
     cluster::admission,
-    coordinator::{pace, plan::abort_obstacle},
+    coordinator::plan::abort_obstacle,
     error::{ApiError, rejected},
     health::ExpiredCertificates,
     host::clock,
+    pace,
     security::teams::{Scope, Visibility},
 };
 

@@ -25,8 +25,8 @@ use crate::{
         context::{ControlPlane, NodeContext},
         migration,
     },
-    coordinator::pace,
     error::rejected,
+    pace,
 };
 
 mod activity;

@@ -19,7 +19,7 @@ use crate::{
     balancer::names,
     certificates,
     cluster::observed::{BakeWindow, GenerationReport, ObservedNode, Readiness},
-    coordinator::pace,
+    pace,
 };
 
 /// Limits how often a flapping target restarts a bake, which takes a log entry each time.

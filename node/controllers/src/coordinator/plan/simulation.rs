@@ -13,14 +13,16 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Fleet, GenerationState, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
+    ApplyApp, Availability, Change, Fleet, GenerationState, NodeId, Reply, RolloutAction, RolloutState, Step,
+    Transition,
 };
 use flotilla_spec::{AppName, Replicas, RolloutStrategy, Target};
 
 use super::{Plan, plan, plan_apps, rollback::is_stable_dead};
 use crate::{
     cluster::observed::{ObservedNode, ObservedState, Readiness},
-    coordinator::{dirty_set::DirtySet, pace, placement, traffic_window::BakeWindows},
+    coordinator::{dirty_set::DirtySet, placement, traffic_window::BakeWindows},
+    pace,
     simulated::{convergence::convergence_error, fake_proxy::FakeProxy},
     testing::{TestLog, app, member, spec},
 };
@@ -365,7 +367,9 @@ impl Simulation {
 
     /// Checks that errors which all versions share fail none but the bad ones.
     fn check_gate(&self, transition: &Transition) {
-        if let Transition::RollBack { generation, reason, .. } | Transition::Pause { generation, reason, .. } = transition {
+        if let Transition::RollBack { generation, reason, .. }
+        | Transition::Pause { generation, reason, .. } = transition
+        {
             let is_false_alarm = reason.contains("5xx") && !generation.0.is_multiple_of(4);
             assert!(self.error_percent == 0 || !is_false_alarm, "{transition:?} for shared errors");
         }

@@ -47,7 +47,8 @@ use crate::{
         AppLoad, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, ProbeKind,
         ProbeReport, ProbeState, Readiness,
     },
-    coordinator::{pace::gated_generations, placement, traffic_window::BakeWindows},
+    coordinator::{placement, traffic_window::BakeWindows},
+    pace::gated_generations,
     testing::{TestLog, app, expected_report, member, report, spec},
 };
 

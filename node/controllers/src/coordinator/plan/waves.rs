@@ -9,7 +9,7 @@ use super::{
     NodeLiveness, WaitReason,
     progress::{ActiveRollout, Decisions},
 };
-use crate::coordinator::pace;
+use crate::pace;
 
 impl ActiveRollout<'_> {
     /// The shares that the candidate gets on a node, one after the other.

@@ -17,7 +17,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
 use crate::{
-    certificates::domains::default_apps::SitesByTeam, cluster::observed::ObservedState, coordinator::pace,
+    certificates::domains::default_apps::SitesByTeam, cluster::observed::ObservedState, pace,
     security::recovery::Keyring, withdrawal::emptied_pools,
 };
 

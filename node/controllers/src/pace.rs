@@ -30,7 +30,7 @@ pub fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bo
         || from.is_some_and(|from| digest(from) == digest(generation))
 }
 
-pub(super) fn is_requested_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+pub(crate) fn is_requested_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let mut history = fleet.apps.get(app).into_iter().flat_map(|app| app.history.iter().rev());
     history.find(|entry| entry.generation == generation).is_some_and(|entry| match entry.cause {
         Cause::Applied => false,
@@ -55,7 +55,7 @@ fn careful_policy<'a>(
     Some(&fleet.generation(app, generation).ok()?.spec.rollout)
 }
 
-pub(super) fn is_gated(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+pub(crate) fn is_gated(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     careful_policy(fleet, app, generation).is_some_and(|policy| !policy.bake().is_zero())
 }
 
