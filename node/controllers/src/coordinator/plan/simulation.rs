@@ -664,7 +664,7 @@ fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back_withi
             let mut simulation = Simulation::new(Random::seeded(1), 3, false);
             simulation.requests_max = 5;
             let tables = format!(r#","rollout":{{{strategy},"min_healthy":"30s"}}"#);
-            for (listen, seconds) in [("80", 5), ("81", good_seconds)] {
+            for (listen, seconds) in [("80", 60), ("81", good_seconds)] {
                 apply_working_version(&mut simulation, listen, &tables);
                 (0..seconds).for_each(|_| simulation.step(Duration::from_secs(1), 0));
             }
