@@ -45,6 +45,17 @@ pub fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> b
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
 }
 
+/// Whether the rollout to `generation` changes the targets of a failover pool. All nodes use one of those, so they shift
+/// together, and the gate watches them all.
+pub(crate) fn changes_failover(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let from = fleet.rollouts.get(&(app.clone(), generation)).and_then(|rollout| rollout.from);
+    let spec = |generation| fleet.generation(app, generation).ok().map(|record| &record.spec);
+    from.and_then(spec).zip(spec(generation)).is_some_and(|(stable, candidate)| {
+        let mut pools = candidate.pools().filter(|new| new.balance.is_failover());
+        pools.any(|new| stable.pools().any(|old| old.name == new.name && old.targets != new.targets))
+    })
+}
+
 /// Returns the settings of a rollout that has a stable version to protect, and is not expedited.
 fn careful_policy<'a>(
     fleet: &'a Fleet,
@@ -83,8 +94,8 @@ pub fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
-/// Like [`expedite`], but `None` if the spec requires a manual promotion. For a rollout that cannot go in waves: a paused
-/// app has no requests to measure, and a failover pool cannot use two targets.
+/// Like [`expedite`], but `None` if the spec requires a manual promotion. For a paused app, which has no
+/// requests to measure.
 pub fn expedite_unless_manual(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let generation = fleet.generation(&changed.app, changed.generation).ok()?;
     expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)

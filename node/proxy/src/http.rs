@@ -188,6 +188,7 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
         idle_timeout,
         generation_guard,
         in_flight: _in_flight,
+        health,
         active: _active,
         log_record,
         mut filter_chain,
@@ -205,6 +206,7 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
     deadline.timer.set_generation(generation_guard.generation());
     let first: Bytes = read_buf.into_bytes(&worker.buffers);
     let (timer, first) = (&deadline.timer, [first, buffered_upstream]);
+    let _health_watch = health.map(|health| crate::tcp::HealthWatch::new(health, timer));
     let mut copy = pin!(async {
         match upstream {
             UpstreamIo::Http1(upstream) => {

@@ -248,15 +248,18 @@ struct Session {
 
 /// Handle to a task that aborts a session when its endpoint is marked down. Dropping the handle cancels that task, but
 /// not the session.
-struct HealthWatch(AbortHandle);
+pub(crate) struct HealthWatch(AbortHandle);
+
+/// What tells a session that it must leave its target.
+pub(crate) struct TargetHealth {
+    pub(crate) down_token: Arc<CancellationToken>,
+    /// Keeps the target's checks running.
+    pub(crate) checks: Option<Arc<DropGuard>>,
+}
 
 impl HealthWatch {
-    fn new(
-        down_token: &Arc<CancellationToken>,
-        checks: Option<Arc<DropGuard>>,
-        timer: &Timer,
-    ) -> HealthWatch {
-        let (down_token, session) = (Arc::clone(down_token), timer.abort_handle());
+    pub(crate) fn new(TargetHealth { down_token, checks }: TargetHealth, timer: &Timer) -> HealthWatch {
+        let session = timer.abort_handle();
         let task = async move {
             down_token.cancelled().await;
             session.abort();
@@ -330,7 +333,10 @@ async fn connect(
         send_proxy: pool.config.send_proxy(),
         _upstream_guard: UpstreamGuard::new(&local.metrics),
         _generation: guard,
-        _health_watch: chosen.session_token().map(|down_token| HealthWatch::new(down_token, checks, timer)),
+        _health_watch: chosen
+            .session_token()
+            .cloned()
+            .map(|down_token| HealthWatch::new(TargetHealth { down_token, checks }, timer)),
         success,
         view: Rc::downgrade(&pool.view(worker)),
         in_flight: chosen.in_flight,

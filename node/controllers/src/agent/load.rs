@@ -131,8 +131,10 @@ impl LoadMeter {
             // The count restarts at 0 if an app is removed and added again.
             (app.clone(), started.saturating_sub(previous))
         });
-        self.rates =
-            counts.filter(|(_, count)| *count > 0).map(|(app, count)| (app, count * 1000 / millis)).collect();
+        self.rates = counts
+            .filter(|(_, count)| *count > 0)
+            .map(|(app, count)| (app, (count * 1000).div_ceil(millis)))
+            .collect();
         let cpu_time = process_cpu_time();
         let used = cpu_time.saturating_sub(self.cpu_time).as_millis() * 100;
         self.cpu_percent =

@@ -1,6 +1,10 @@
 //! Sends this node's status reports to the leader, with the state of the apps that it runs.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_api::v1::{CanvassRequest, OldProcess};
 use flotilla_node_core::migration;
@@ -34,8 +38,10 @@ use crate::{
 /// How often a node measures the size of its store on disk, which takes a walk through the directory.
 const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
 /// The recent traffic of a generation spans at least this time and this many requests, if it has had them.
-const MARK_INTERVAL: Duration = Duration::from_secs(2);
-const MARK_REQUESTS_MIN: u64 = 200;
+const MARK_INTERVAL: Duration = Duration::from_secs(10);
+const MARK_REQUESTS_MIN: u64 = 20;
+/// Traffic that has left a node is forgotten after twice this time.
+const MARK_AGE_MAX: Duration = Duration::from_secs(600);
 /// How many members a node without a leader queries at once: the voters that it knows, and some that may have become one.
 const SEARCHED_PEERS_MAX: usize = 8;
 
@@ -153,9 +159,9 @@ struct AckedReport {
 struct RolloutComparisons {
     fleet: Arc<Fleet>,
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
-    /// Two earlier readings of the counters of each serving generation, older first. A rollout gets the traffic since the
-    /// older one, so that it compares with what the old generation does now, and not with its whole life.
-    marks: BTreeMap<GenerationKey, [GenerationStats; 2]>,
+    /// Two earlier readings of the counters of each serving generation, older first, and the time of the newer. A rollout
+    /// gets the traffic since the older one, to compare with what the stable version does now, and not with its whole life.
+    marks: BTreeMap<GenerationKey, ([GenerationStats; 2], Instant)>,
     marked_at: Option<Instant>,
 }
 
@@ -176,13 +182,18 @@ impl RolloutComparisons {
         }
         self.marked_at = Some(Instant::now());
         let busy = load.apps.iter().filter(|(_, load)| load.requests_per_second > 0);
+        let mut apps = BTreeSet::from_iter(self.marks.keys().map(|(app, _)| app.clone()));
+        apps.extend(busy.map(|(app, _)| app.clone()));
         // During a rollout, the leader subtracts one reading from another.
-        for app in busy.map(|(app, _)| app).filter(|app| !self.pairs.contains_key(*app)) {
+        for app in apps.iter().filter(|app| !self.pairs.contains_key(*app)) {
             let Some(serving) = self.fleet.apps.get(app).and_then(|record| record.serving) else { continue };
             let Some(now) = self.read(app, serving, proxy) else { continue };
-            let [older, newer] = self.marks.entry((app.clone(), serving)).or_default();
-            if now.requests.abs_diff(newer.requests) >= MARK_REQUESTS_MIN {
-                *older = std::mem::replace(newer, now);
+            let ([older, newer], at) = self
+                .marks
+                .entry((app.clone(), serving))
+                .or_insert_with(|| (Default::default(), Instant::now()));
+            if now.requests.abs_diff(newer.requests) >= MARK_REQUESTS_MIN || at.elapsed() >= MARK_AGE_MAX {
+                (*older, *at) = (std::mem::replace(newer, now), Instant::now());
             }
         }
     }
@@ -204,7 +215,10 @@ impl RolloutComparisons {
         self.fleet = fleet.clone();
         let tally = |key: &GenerationKey| {
             let total = self.read(&key.0, key.1, proxy)?;
-            Some((key.clone(), self.marks.get(key).map_or(total.clone(), |[older, _]| delta(&total, older))))
+            Some((
+                key.clone(),
+                self.marks.get(key).map_or(total.clone(), |([older, _], _)| delta(&total, older)),
+            ))
         };
         self.pairs.values().flatten().filter_map(tally).collect()
     }

@@ -49,15 +49,6 @@ pub(super) fn transitions<'a>(
     transitions
 }
 
-/// Whether the newest spec of an app lacks a chosen target. All nodes must then shift at once, because the two versions
-/// may have no target in common.
-pub fn drops_chosen_target(app: &App) -> bool {
-    app.spec.pools().filter(|pool| pool.balance.is_failover()).any(|pool| {
-        let chosen = app.chosen.get(pool.name);
-        chosen.is_some_and(|chosen| pool.targets.iter().all(|target| target.address != chosen.target))
-    })
-}
-
 fn pool_reports<'a>(
     fleet: &Fleet,
     observed: &'a ObservedState,

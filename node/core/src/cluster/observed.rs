@@ -101,7 +101,7 @@ pub struct BakeWindow {
     pub candidate: GenerationStats,
     /// Of the stable version over the same time, where it still has traffic.
     pub concurrent: GenerationStats,
-    /// The last few hundred requests that the stable version had before, on each node of the candidate.
+    /// The most recent requests that the stable version had before, on each node of the candidate.
     pub recent: GenerationStats,
 }
 

@@ -231,6 +231,8 @@ pub(crate) struct Tunnel {
     pub(crate) idle_timeout: Duration,
     pub(crate) generation_guard: GenerationGuard,
     pub(crate) in_flight: InFlight,
+    /// Set if the pool closes the sessions of a target that traffic leaves.
+    pub(crate) health: Option<crate::tcp::TargetHealth>,
     /// A guard that counts the upstream connection as open. `None` for a multiplexed connection, which is counted once
     /// rather than per tunnel.
     pub(crate) active: Option<UpstreamGuard>,

@@ -38,6 +38,7 @@ use super::{
 use crate::{
     access_log::AttemptLog,
     policy::Policy,
+    tcp::TargetHealth,
     upstream::{
         concurrency_limit::Permit,
         conn::{UpstreamConn, UpstreamIo},
@@ -151,6 +152,19 @@ pub(crate) struct UpstreamResponse {
 }
 
 impl UpstreamResponse {
+    /// Returns what closes a tunnel to the endpoint, if its pool closes sessions.
+    pub(crate) fn session_health(
+        &self,
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+    ) -> Option<TargetHealth> {
+        let (local, index, to) = (&worker_config.local, usize::from(self.pool), &self.in_flight.0);
+        let view = local.pools.get(index).filter(|pool| pool.config.closes_sessions())?.view(worker);
+        let endpoint = view.set.endpoints.iter().find(|one| one.is(&to.address, &to.target))?;
+        let checks = local.generation.pools[index].task.upgrade();
+        Some(TargetHealth { down_token: endpoint.down_token.clone()?, checks })
+    }
+
     /// Counts a broken body as a failure of the endpoint, unless an incomplete request may be the cause.
     pub(crate) fn report_truncated(&self, worker: &Worker, worker_config: &WorkerConfig) {
         if self.upload == UploadState::Done

@@ -207,7 +207,7 @@ impl SessionState {
         }
     }
 
-    /// Whether service discovery has removed the endpoint of this UDP session. Always false for a session that ends
+    /// Whether discovery has removed the endpoint of this UDP session, or a failover has left it. Always false for a session that ends
     /// after a fixed number of responses.
     ///
     /// Other sessions need this check in order to end. A host that no longer exists sends no ICMP "port unreachable",

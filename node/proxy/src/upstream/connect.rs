@@ -256,7 +256,8 @@ fn wrapping_seconds(services: &Services) -> u16 {
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     pub(crate) stats: Option<Arc<EndpointStats>>,
-    /// `None` for an address from DNS, because many servers return another subset of the addresses each time.
+    /// Ends the session with the traffic of a failover pool, or when discovery removes the endpoint. DNS does not,
+    /// because many servers return another subset of the addresses each time.
     removal: Option<Arc<CancellationToken>>,
     pub(crate) is_half_open: bool,
     picked_at: Option<Instant>,
@@ -273,7 +274,7 @@ impl SessionEndpoint {
         &self.in_flight.0
     }
 
-    /// Whether service discovery has removed the session's endpoint.
+    /// Whether the session must leave its endpoint.
     pub(crate) fn is_removed(&self) -> bool {
         self.removal.as_ref().is_some_and(|removal| removal.is_cancelled())
     }
@@ -571,10 +572,12 @@ impl<'a> Attempts<'a> {
     /// or failure.
     #[cfg(target_os = "linux")]
     pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
-        let Endpoint { stats, is_half_open, removal, target, .. } =
+        let Endpoint { stats, is_half_open, removal, down_token, target, .. } =
             &picked.view.set.endpoints[picked.index as usize];
         SessionEndpoint {
-            removal: removal.clone().filter(|_| discovery::parse_target(target).is_some()),
+            removal: down_token
+                .clone()
+                .or_else(|| removal.clone().filter(|_| discovery::parse_target(target).is_some())),
             in_flight: picked.in_flight,
             stats: stats.clone(),
             is_half_open: *is_half_open,

@@ -12,7 +12,7 @@ use std::{
 use flotilla_proxy::{NodeSettings, Proxy, TargetOverrides, failover::Server};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpStream, UdpSocket},
 };
 
 use crate::support::*;
@@ -130,6 +130,72 @@ async fn sessions_are_on_one_target_through_failover_and_failback() {
     all[0].fails.store(0, SeqCst);
     node.expect([true, true, false], b'a').await;
     assert_closed(on_b).await;
+}
+
+/// Serves a failover pool of two targets on a port with this protocol. Returns the overrides that drain the first.
+async fn serve_pair(node: &Node, protocol: &str, [first, second]: [SocketAddr; 2]) -> TargetOverrides {
+    let (address, port) = (node.listen.ip(), node.listen.port());
+    let spec = format!(
+        "[[app]]\nname = 'web'\nlisten = [{{ address = '{address}', port = {port}, protocol = '{protocol}' }}]
+        targets = ['{first}', '{second}']\nbalance = 'failover'\ncheck = '{}'",
+        if protocol == "udp" { "udp" } else { "tcp" }
+    );
+    serve_resolved(&node.proxy, &spec, 1, &NodeSettings::default()).await;
+    wait_until_active(node, first).await;
+    TargetOverrides { drained: [first.to_string()].into(), ..TargetOverrides::default() }
+}
+
+async fn wait_until_active(node: &Node, target: SocketAddr) {
+    eventually("the target is active", || {
+        let active = node.proxy.status().remove(0).failover.remove(0).active;
+        active.is_some_and(|server| server.address == target.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_websocket_leaves_its_target_with_the_traffic() {
+    const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    let origin = || {
+        Origin::new(|mut stream| {
+            Box::pin(async move {
+                let mut buffer = [0; 1024];
+                if stream.read(&mut buffer).await.is_ok_and(|count| count > 0) {
+                    let _gone = stream.write_all(format!("HTTP/1.1 101 OK\r\n{UPGRADE}").as_bytes()).await;
+                    while stream.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
+                }
+            })
+        })
+    };
+    let (node, origins) = (Node::new(1), [origin().await, origin().await]);
+    let drained = serve_pair(&node, "http", origins.each_ref().map(|origin| origin.address)).await;
+    let mut tunnel = connect(node.listen).await;
+    send(&mut tunnel, format!("GET / HTTP/1.1\r\nhost: a\r\n{UPGRADE}")).await;
+    assert_eq!(receive(&mut tunnel, 12).await, b"HTTP/1.1 101");
+    node.proxy.set_target_overrides("web", &drained);
+    let rest = read_to_end(&mut tunnel).await.unwrap_or_default();
+    assert!(rest.is_empty() || rest.ends_with(b"\r\n\r\n"));
+}
+
+#[tokio::test]
+async fn a_udp_session_leaves_its_target_with_the_traffic() {
+    let bind = async || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let (node, client, targets) = (Node::new(1), bind().await, [bind().await, bind().await]);
+    let addresses = targets.each_ref().map(|target| target.local_addr().unwrap());
+    let drained = serve_pair(&node, "udp", addresses).await;
+    let reaches = async |target: &UdpSocket| {
+        let (mut buffer, mut ticks) = ([0; 16], tokio::time::interval(Duration::from_millis(20)));
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => drop(client.send_to(b"write", node.listen).await.unwrap()),
+                count = target.recv(&mut buffer) => if buffer[..count.unwrap()] == *b"write" { return },
+            }
+        }
+    };
+    let limit = Duration::from_secs(20);
+    tokio::time::timeout(limit, reaches(&targets[0])).await.unwrap();
+    node.proxy.set_target_overrides("web", &drained);
+    tokio::time::timeout(limit, reaches(&targets[1])).await.expect("the session has stayed");
 }
 
 #[tokio::test]

@@ -24,10 +24,7 @@ use crate::{
     balancer::{export::export_warnings, hosts},
     certificates,
     cluster::reports::Reports,
-    coordinator::{
-        failover,
-        placement::{self, BalancedNodes, LivenessSets, PortLoads},
-    },
+    coordinator::placement::{self, BalancedNodes, LivenessSets, PortLoads},
     error::{ApiError, rejected},
     pace,
     security::teams::{Scope, lost_traffic, new_uses_of_teams, routes_behind_domains},
@@ -98,11 +95,7 @@ async fn commit_specs(
     }
     for changed in &apps {
         let is_paused = shared.restrictions.is_paused(changed.app.as_str());
-        let fleet = caller.fleet();
-        let drops_target = fleet.apps.get(&changed.app).is_some_and(|app| failover::drops_chosen_target(app));
-        if (is_paused || drops_target)
-            && let Some(promotion) = pace::expedite_unless_manual(&fleet, changed)
-        {
+        if is_paused && let Some(promotion) = pace::expedite_unless_manual(&caller.fleet(), changed) {
             // A rejection means that the rollout has ended in the meantime.
             drop(caller.propose(None, promotion).await?);
         }

@@ -132,13 +132,13 @@ fn a_choice_lasts_as_long_as_its_pool_fails_over() {
             let chosen = ChosenTarget { target: TARGETS[1].to_owned(), address: TARGETS[1].to_owned() };
             scenario.coordinate(Transition::ChooseTarget { app: app("db"), pool: "default".into(), chosen });
         }
-        (chosen_in(&scenario.log.fleet), drops_chosen_target(&scenario.log.fleet.apps[&app("db")]))
+        chosen_in(&scenario.log.fleet)
     };
-    assert_eq!(deploy(db_spec(&TARGETS, true), true), (Some(1), false));
-    assert_eq!(deploy(db_spec(&TARGETS[1..], false), false), (Some(1), false));
-    assert_eq!(deploy(db_spec(&TARGETS[2..], false), false), (Some(1), true));
+    assert_eq!(deploy(db_spec(&TARGETS, true), true), Some(1));
+    assert_eq!(deploy(db_spec(&TARGETS[1..], false), false), Some(1));
+    assert_eq!(deploy(db_spec(&TARGETS[2..], false), false), Some(1));
     deploy(spec("db", "5432", ""), false);
-    assert_eq!(deploy(db_spec(&TARGETS, false), false), (None, false));
+    assert_eq!(deploy(db_spec(&TARGETS, false), false), None);
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -33,6 +33,9 @@ pub(super) fn evaluate(
     window: &BakeWindow,
     stable_name: &str,
 ) -> Option<String> {
+    if differ_only_in_admission(stable, candidate) {
+        return None;
+    }
     let AbortOn { error_percent, p99, .. } = candidate.rollout.abort_on;
     let new = &window.candidate;
     let test =
@@ -69,6 +72,21 @@ pub(super) fn evaluate(
             let what = "connections did not fit the `protocol`, `tls` or `proxy_protocol` of their port";
             test(what, error_percent, refusals(new), &refusals).filter(|_| stable.listen != candidate.listen)
         })
+}
+
+/// Such versions treat a request alike once it is admitted. Their shares of failures differ only because their clients do.
+fn differ_only_in_admission(stable: &AppSpec, candidate: &AppSpec) -> bool {
+    let admit_all = |spec: &AppSpec| {
+        let mut spec = spec.clone();
+        spec.route.retain(|route| route.respond.is_none());
+        spec.limits.rate.clear();
+        spec.route.iter_mut().for_each(|route| route.limits.rate.clear());
+        for access in spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]) {
+            (access.allow, access.deny) = (Vec::new(), Vec::new());
+        }
+        spec
+    };
+    stable != candidate && admit_all(stable) == admit_all(candidate)
 }
 
 /// Describes the failures of both versions, for the event of a step that has passed.

@@ -57,7 +57,8 @@ pub(super) struct ActiveRollout<'a> {
     pub(super) rollout: &'a Rollout,
     is_expedited: bool,
     pub(super) is_gated: bool,
-    /// Whether there are no waves and no steps, because a user has asked for that or no version is left to protect.
+    /// Whether there are no waves and no steps, because a user has asked for that, no version is left to protect, or
+    /// the nodes must use one target.
     pub(super) is_at_once: bool,
 }
 
@@ -74,8 +75,11 @@ pub(super) fn progress(
     let is_expedited = pace::is_expedited(fleet, name, generation);
     let is_outage = !pace::needs_promotion(fleet, name, generation)
         && rollback::is_stable_dead(fleet, observed, name) == Some(true);
-    let (is_gated, is_at_once) =
-        (pace::is_gated(fleet, name, generation), is_expedited || rollout.from.is_none() || is_outage);
+    let is_gated = pace::is_gated(fleet, name, generation);
+    let is_at_once = is_expedited
+        || rollout.from.is_none()
+        || is_outage
+        || pace::changes_failover(fleet, name, generation);
     let active = ActiveRollout { view, generation, record, rollout, is_expedited, is_gated, is_at_once };
 
     let (mut decisions, verdict) = (Decisions::default(), active.verdict());

@@ -5,6 +5,7 @@
 //! nodes N..                 initial members, all reporting; the first one is the leader
 //! join N..                  adds members
 //! apply APP listen=P.. ..   settings of [app.rollout] and [app.placement] as key=value; hosts=H,.. of an HTTP port;
+//!                           failover=TARGET puts that first in a failover pool;
 //!                           APP .. & APP .. are one change
 //! rollback APP | delete APP
 //! obey [N..]                these nodes, or all that are up, apply their assignments and report
@@ -214,7 +215,7 @@ impl Scenario {
     }
 
     fn parse_app(&self, name: &str, settings: &[&str]) -> ApplyApp {
-        let mut listen = String::new();
+        let (mut listen, mut failover) = (String::new(), None);
         let (mut rollout, mut placement) = (Vec::new(), Vec::new());
         for setting in settings {
             let (key, value) = setting.split_once('=').unwrap();
@@ -228,13 +229,17 @@ impl Scenario {
                     let hosts: Vec<&str> = value.split(',').collect();
                     listen = format!(r#"{{"port":{listen},"protocol":"http","hosts":{hosts:?}}}"#);
                 }
+                "failover" => failover = Some(value),
                 "replicas" => placement.push(format!("{key:?}:{quoted}")),
                 "rack" => placement.push(format!(r#""require":{{"rack":{quoted}}}"#)),
                 _ => rollout.push(format!("{key:?}:{quoted}")),
             }
         }
         let (rollout, placement) = (rollout.join(","), placement.join(","));
-        let spec = spec(name, &listen, &format!(r#","rollout":{{{rollout}}},"placement":{{{placement}}}"#));
+        let balance = if failover.is_some() { r#","balance":"failover""# } else { "" };
+        let mut spec =
+            spec(name, &listen, &format!(r#","rollout":{{{rollout}}},"placement":{{{placement}}}{balance}"#));
+        spec.targets.splice(..0, failover.map(|first| flotilla_spec::Target::new(first, 100)));
         let fleet = &self.log.fleet;
         let current = placement::nodes_of(fleet, &spec.name);
         let live = self.nodes.iter().filter(|(_, node)| node.up).map(|(id, _)| *id).collect();

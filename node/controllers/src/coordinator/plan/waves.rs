@@ -108,13 +108,17 @@ impl ActiveRollout<'_> {
     /// Nodes with a good part of the requests go first, because a bake without any proves nothing. Then zone by zone.
     fn sort_for_waves(&self, nodes: &mut [NodeId]) {
         let view = self.view;
-        let rate = |node: &NodeId| {
-            let load = view.observed.live(*node).and_then(|report| report.load.apps.get(view.name));
-            load.map_or(0, |load| load.requests_per_second)
+        let stable = (view.name.clone(), self.rollout.from.unwrap_or_default());
+        // The rate covers one second. For a gate, the nodes also report their recent requests.
+        let requests = |node: &NodeId| {
+            let report = view.observed.live(*node)?;
+            let rate = report.load.apps.get(view.name).map_or(0, |load| load.requests_per_second);
+            Some(rate + report.stats.get(&stable).map_or(0, |recent| recent.requests))
         };
-        let highest = nodes.iter().map(rate).max().unwrap_or(0);
+        let requests = |node: &NodeId| requests(node).unwrap_or(0);
+        let highest = nodes.iter().map(requests).max().unwrap_or(0);
         let zone = |node: &NodeId| view.fleet.members.get(node).map(|member| (&member.region, &member.zone));
-        nodes.sort_by_cached_key(|node| (rate(node) * 2 < highest, zone(node), *node));
+        nodes.sort_by_cached_key(|node| (requests(node) * 2 < highest, zone(node), *node));
     }
 
     /// Whether the node serves an older generation. Without one, the candidate gets all of its clients.

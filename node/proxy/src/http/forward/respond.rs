@@ -504,6 +504,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     if let Some(end) = flush_response(connection, &worker_config, response_writer).await {
         return Ok(KeepAlive::Close(CloseAction::Reset(end)));
     }
+    let health = upstream_response.session_health(&connection.worker, &worker_config);
     let Some((upstream, buffered_upstream, active)) =
         upstream_response.conn.into_stream(&connection.worker.buffers)
     else {
@@ -522,6 +523,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
         idle_timeout,
         generation_guard,
         in_flight: upstream_response.in_flight,
+        health,
         active,
         log_record,
         filter_chain: exchange.filter_chain.as_mut().map(|chain| chain.split_off()),

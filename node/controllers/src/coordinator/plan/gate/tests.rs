@@ -52,6 +52,17 @@ fn a_candidate_fails_if_it_is_worse_than_both_samples_of_the_stable_version() {
 }
 
 #[test]
+fn a_version_that_only_admits_other_clients_is_not_judged_by_their_failures() {
+    let without_the_scraper = window(requests(100, 50), requests(0, 0), requests(500, 50));
+    let (deny, route) =
+        (r#","access":{"deny":["10.0.0.66/32"]}"#, r#","route":[{"respond":{"status":503}}]"#);
+    for (more, fails) in [(deny, false), (route, false), (&format!(r#"{deny},"check":"none""#), true)] {
+        let [stable, candidate] = ["", more].map(|more| spec("web", r#""http:80""#, more));
+        assert_eq!(evaluate([&stable, &candidate], &without_the_scraper, "").is_some(), fails, "{more}");
+    }
+}
+
+#[test]
 fn neither_a_cold_cache_nor_a_new_one_counts_against_a_candidate() {
     let cached = |total, errors, cache_hits| GenerationStats { cache_hits, ..requests(total, errors) };
     let verdict = "90.0 % of 100 requests failed, mostly with 5xx; with version 1: 30.0 % of 100";
@@ -121,7 +132,7 @@ fn bake(
         }
     };
     let mut window = BakeWindow::default();
-    serve(&mut window.recent, 200.0, shared);
+    serve(&mut window.recent, (per_second / 3.0 * 15.0).max(30.0), shared);
     let per_report = per_second * REPORT_INTERVAL.as_secs_f64() / 3.0;
     (1..=20).find_map(|reports| {
         serve(&mut window.candidate, per_report, own);
@@ -151,7 +162,7 @@ fn equal_versions_rarely_fail_and_a_bad_one_fails_within_its_bake() {
             );
             assert!(per_second < 10.0 || broken.0 == runs, "{per_second} a second, {shared} %: {broken:?}");
             assert!(
-                per_second < 100.0 || worse.0 * 100 >= runs * 98,
+                per_second < 100.0 || worse.0 * 100 >= runs * 95,
                 "{per_second} a second, {shared} %: {worse:?}"
             );
             false_alarms.push(equal.0);
