@@ -303,7 +303,7 @@ impl Endpoint {
     }
 
     /// Whether this is the endpoint that `target` has at `address`.
-    fn is(&self, address: &Address, target: &str) -> bool {
+    pub(crate) fn is(&self, address: &Address, target: &str) -> bool {
         self.address == *address && self.name.as_deref().is_none_or(|name| name == target)
     }
 }
