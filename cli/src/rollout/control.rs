@@ -41,7 +41,7 @@ pub(crate) struct ResumeArgs {
 /// Promote a rollout that is waiting for manual promotion (auto_promote = false)
 ///
 /// The rollout no longer waits for a person. It still finishes a bake that is running and waits for nodes that are not
-/// ready, and the output lists those as `waiting`.
+/// ready, and the output lists those as `waiting`. If a newer version is queued, name one of them with --if-version.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout promote web

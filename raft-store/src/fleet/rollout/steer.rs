@@ -6,7 +6,7 @@ use super::{Promotion, RolloutAction, RolloutState, StopReason};
 use crate::{Fleet, GenerationId, GenerationState, Rejection, fleet::LogPosition};
 
 impl Fleet {
-    /// A promotion is for the newest version. The other actions also reach the candidate behind which that waits.
+    /// A promotion is for one version. The other actions reach the candidate and the version that waits behind it.
     pub(in crate::fleet) fn control_rollout(
         &mut self,
         at: LogPosition,
@@ -16,13 +16,29 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         // An edit of targets gives the latest version a new number, but it is the same rollout.
         let record = self.live_app(app)?;
-        let renumbered = if_version.and_then(|version| Some(record.find_version(Some(version))?.version));
-        self.check_version(app, renumbered.or(if_version))?;
+        let named = if_version.and_then(|version| record.find_version(Some(version)));
         let reject = |reason: &str| Err(Rejection::CannotSteer { app: app.clone(), why: reason.to_owned() });
-        let Some((newest, rollout)) = self.newest_rollout(app) else { return reject("it has no rollout") };
-        let (from, has_failed) = (rollout.from, self.has_failed(app, newest));
         let unfinished =
             Vec::from_iter(self.unfinished_rollouts(app).map(|(id, rollout)| (id, rollout.state)));
+        let subject = match (action, unfinished.as_slice()) {
+            (RolloutAction::Promote { .. }, [(candidate, _), (queued, _)]) if if_version.is_none() => {
+                let [candidate, queued] = [candidate, queued].map(|id| self.version_name(app, *id));
+                return reject(&format!("{queued} waits behind {candidate}; name one with --if-version"));
+            }
+            (RolloutAction::Promote { .. }, [(candidate, _), _])
+                if named.is_some_and(|entry| entry.generation == *candidate) =>
+            {
+                *candidate
+            }
+            _ => {
+                self.check_version(app, named.map(|entry| entry.version).or(if_version))?;
+                record.wanted
+            }
+        };
+        let Some(rollout) = self.rollouts.get(&(app.clone(), subject)) else {
+            return reject("it has no rollout");
+        };
+        let (from, has_failed) = (rollout.from, self.has_failed(app, subject));
         match (action, rollout.state) {
             (_, RolloutState::Completed) => return reject("its last rollout has completed"),
             (_, RolloutState::RolledBack | RolloutState::Failed | RolloutState::Superseded) => {
@@ -37,14 +53,14 @@ impl Fleet {
                 }
             }
             (RolloutAction::Promote { full }, _) => {
-                if !full && self.generation(app, newest)?.spec.rollout.auto_promote {
+                if !full && self.generation(app, subject)?.spec.rollout.auto_promote {
                     return reject("it is promoted automatically; a full promotion skips bakes and gates");
                 }
-                self.promote(at, app, newest, if full { Promotion::Full } else { Promotion::Promoted });
-                self.resume(at, app, newest);
+                self.promote(at, app, subject, if full { Promotion::Full } else { Promotion::Promoted });
+                self.resume(at, app, subject);
             }
             (RolloutAction::Abort, _) if !has_failed => {
-                self.begin_rollback(at, app, newest, from, &StopReason::AbortedByUser);
+                self.begin_rollback(at, app, subject, from, &StopReason::AbortedByUser);
             }
             (RolloutAction::Resume | RolloutAction::Abort, _) => {
                 unfinished.into_iter().for_each(|(id, _)| self.resume(at, app, id));

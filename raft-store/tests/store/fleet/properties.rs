@@ -99,6 +99,9 @@ fn step(
             "a rejected command changed the fleet"
         );
     }
+    if let Change::Steer { app, if_version: None, steer: RolloutAction::Promote { .. } } = &command.change {
+        prop_assert!(result.is_err() || before.unfinished_rollouts(app).count() == 1, "promoted by a guess");
+    }
     let placed_again = match &command.change {
         Change::Coordinate {
             transition:

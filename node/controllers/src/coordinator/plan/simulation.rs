@@ -205,7 +205,9 @@ impl Simulation {
                     RolloutAction::Promote { full: true },
                     RolloutAction::Abort,
                 ]);
-                self.apply_as_user(Change::Steer { app: name, if_version: None, steer: action });
+                let latest = self.log.fleet.apps.get(&name).map(|app| app.version);
+                let if_version = self.random.pick(&[None, latest, latest.map(|version| version - 1)]);
+                self.apply_as_user(Change::Steer { app: name, if_version, steer: action });
             }
             39 => {
                 self.trace(|| "the leader stalls".to_owned());
