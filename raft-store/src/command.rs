@@ -1,6 +1,6 @@
 //! The commands that can be written to the Raft log, and their replies and rejections.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
@@ -287,6 +287,8 @@ pub struct RestoreApp {
     /// in the cluster that was backed up, so each has generation number 0.
     pub past: Vec<HistoryEntry>,
     pub sync: Option<SyncState>,
+    /// The choice of each failover pool. It arrives with the app, so that no node returns to a former primary.
+    pub chosen: BTreeMap<String, ChosenTarget>,
 }
 
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.

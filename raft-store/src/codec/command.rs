@@ -350,6 +350,7 @@ impl From<&RestoreApp> for wire::RestoreApp {
             version: app.version,
             past,
             sync: app.sync.map(fleet::write_sync),
+            chosen: app.chosen.iter().map(fleet::write_chosen).collect(),
         }
     }
 }
@@ -364,6 +365,7 @@ impl TryFrom<wire::RestoreApp> for RestoreApp {
             version: app.version,
             past: past.collect::<Result<_, _>>()?,
             sync: app.sync.map(fleet::read_sync),
+            chosen: app.chosen.into_iter().map(fleet::read_chosen).collect(),
         })
     }
 }

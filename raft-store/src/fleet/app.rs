@@ -12,9 +12,9 @@ use flotilla_spec::{AppName, AppSpec};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    APPS_MAX, AppliedAs, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object,
-    Rollout, RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp, assignment::stale,
-    port::PortClaims, sync::Author,
+    APPS_MAX, AppliedAs, ApplyResult, ChosenTarget, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition,
+    NodeId, Object, Rollout, RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp,
+    assignment::stale, port::PortClaims, sync::Author,
 };
 use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 
@@ -42,7 +42,7 @@ pub struct App {
     /// resolves to.
     pub targets: BTreeMap<String, TargetSetting>,
     /// The target that all nodes use in each pool with `balance = "failover"`, once a leader has chosen one.
-    pub chosen: BTreeMap<String, super::ChosenTarget>,
+    pub chosen: BTreeMap<String, ChosenTarget>,
     /// `None` until `flotilla sync` has sent a spec of the app.
     pub sync: Option<SyncState>,
 }
@@ -111,6 +111,8 @@ struct Proposal {
     version: u64,
     /// The app's initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
+    /// The choices of its failover pools, used if the app does not exist yet.
+    chosen: BTreeMap<String, ChosenTarget>,
     author: Author,
 }
 
@@ -178,12 +180,12 @@ impl Fleet {
     }
 
     pub(super) fn restore_apps(&mut self, at: LogPosition, apps: &[RestoreApp]) -> ApplyResult {
-        let proposals = apps.iter().map(|RestoreApp { apply, version, past, sync }| {
+        let proposals = apps.iter().map(|RestoreApp { apply, version, past, sync, chosen }| {
             check_restored_history(&apply.spec.name, *version, past)?;
             let spec = Arc::new(apply.spec.clone());
             let proposal =
                 Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied, Author::Restore(*sync));
-            Ok(Proposal { version: *version, past: past.clone(), ..proposal })
+            Ok(Proposal { version: *version, past: past.clone(), chosen: chosen.clone(), ..proposal })
         });
         let proposals = proposals.collect::<Result<_, Rejection>>()?;
         self.apply_proposals(at, proposals)
@@ -364,7 +366,7 @@ impl Fleet {
         let serving = live.and_then(|app| app.serving);
         let scale = live.and_then(|app| app.scale);
         let targets = live.map(|app| app.overrides_for(&proposal.spec)).unwrap_or_default();
-        let chosen = live.map(|app| self.choices_in_use(app)).unwrap_or_default();
+        let chosen = live.map_or_else(|| proposal.chosen.clone(), |app| self.choices_in_use(app));
         let outcome = if live.is_some() { Outcome::Changed } else { Outcome::Created };
         let (version, mut history) = match previous {
             Some(app) => (app.version + 1, app.history.clone()),
@@ -563,7 +565,17 @@ impl Proposal {
     ) -> Self {
         let digest = spec_digest(&spec);
         let placed = placed.iter().copied().collect();
-        Self { spec, digest, if_version, placed, cause, version: 1, past: Vec::new(), author }
+        Self {
+            spec,
+            digest,
+            if_version,
+            placed,
+            cause,
+            version: 1,
+            past: Vec::new(),
+            chosen: BTreeMap::new(),
+            author,
+        }
     }
 
     /// If so, the ports that were allocated in the backup take precedence over the app's current ones.

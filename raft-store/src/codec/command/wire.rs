@@ -264,6 +264,8 @@ pub(crate) struct RestoreApp {
     pub(crate) past: Vec<super::fleet::wire::HistoryEntry>,
     #[prost(message, optional, tag = "4")]
     pub(crate) sync: Option<super::fleet::wire::SyncState>,
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) chosen: Vec<super::fleet::wire::ChosenTarget>,
 }
 
 #[derive(Clone, PartialEq, Message)]

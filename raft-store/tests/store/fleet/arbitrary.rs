@@ -343,6 +343,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         apply,
         version,
         sync: None,
+        chosen: Default::default(),
     });
     prop_oneof![
         1 => arbitrary_member().prop_map(|member| Change::InitCluster {

@@ -204,6 +204,7 @@ impl RestorePlanner<'_> {
                         version: number,
                         past: history,
                         sync: self.backup.sync_state(app),
+                        chosen: app.chosen.clone(),
                     });
                 }
                 Err(reason) => self.add_missing(&format!("app {}", spec.name), reason),

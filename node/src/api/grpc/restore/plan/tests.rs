@@ -313,6 +313,8 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
     for order in [TargetOverride::Drain, TargetOverride::Weigh(Some(7))] {
         old.0.apply(Change::SetTarget { app: app("shop"), target: target.clone(), order }).unwrap();
     }
+    let chosen = flotilla_raft_store::ChosenTarget { target: target.clone(), address: target.clone() };
+    old.coordinate(Transition::ChooseTarget { app: app("shop"), pool: "default".to_owned(), chosen });
     let replicas = Some(Replicas::Count(1));
     old.0.apply(Change::ScaleApp { app: app("admin"), replicas, if_version: None }).unwrap();
     let (apps, kind) = ([app("shop"), app("gone")].into(), BalancerKind::Nginx { node: old.join("n2") });
@@ -325,6 +327,9 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
         let mut new = TestCluster::new();
         for change in &changes[..done] {
             new.0.apply(change.clone()).unwrap();
+        }
+        if let Some(shop) = new.0.fleet.apps.get(&app("shop")) {
+            assert_eq!(shop.chosen, old.0.fleet.apps[&app("shop")].chosen);
         }
         assert_eq!(new.restore(&old.0.fleet).missing, []);
         let (fleet, shop) = (&new.0.fleet, &new.0.fleet.apps[&app("shop")]);
