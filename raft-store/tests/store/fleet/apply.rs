@@ -1378,7 +1378,9 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
         let spec = spec(&name(APP), ports);
         let (past, version) = (history_of(&spec, past), past + 2);
         let apply = ApplyApp { spec, if_version: None, placed: vec![N1, N2] };
-        Change::RestoreApps { apps: vec![RestoreApp { apply, version, past, sync: None }] }
+        Change::RestoreApps {
+            apps: vec![RestoreApp { apply, version, past, sync: None, chosen: Default::default() }],
+        }
     };
     let versions = |scenario: &Scenario| {
         let history = &scenario.fleet.apps[&name(APP)].history;
