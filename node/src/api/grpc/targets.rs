@@ -123,9 +123,9 @@ impl Service {
                 Err(error) => Err(error),
                 Ok(versions) if versions.is_empty() => Ok(unchanged(&fleet, app)),
                 Ok(versions) if is_rolling_out(&fleet, app) => {
-                    amend::commit(caller, &fleet, app, versions).await
+                    Box::pin(amend::commit(caller, &fleet, app, versions)).await
                 }
-                Ok(mut versions) => self.roll_out(caller, app, versions.remove(0)).await,
+                Ok(mut versions) => Box::pin(self.roll_out(caller, app, versions.remove(0))).await,
             };
             drop(turn);
             match result {
