@@ -56,7 +56,7 @@ async fn a_working_target_stays_until_its_replacement_passes_a_check() {
     let (proxy, (app, listen)) = (proxy(), app(Http, &[old.address]));
     serve(&proxy, &app).await;
     let mut amendment = begin(&proxy, &with_targets(&app, &[later]));
-    let tried = proxy.try_targets("web", "default", &[Target::new(&later.to_string(), 1)]).await.unwrap();
+    let tried = proxy.try_targets("web", "default", &[Target::new(later.to_string(), 1)]).await.unwrap();
     assert_eq!(tried[0].endpoints[0].available, Some(true), "the running pool has no check");
     assert!(!proxy.try_amend(&mut amendment).unwrap());
     assert_eq!(get(&mut connect(listen).await, "/").await, (200, "old".to_owned()));
@@ -65,7 +65,7 @@ async fn a_working_target_stays_until_its_replacement_passes_a_check() {
     eventually("the generation is amended", || proxy.try_amend(&mut amendment).unwrap()).await;
     assert_eq!(*proxy.status()[0].targets[0].target, later.to_string());
     let tried =
-        proxy.try_targets("web", "default", &[Target::new(&free_addr().to_string(), 1)]).await.unwrap();
+        proxy.try_targets("web", "default", &[Target::new(free_addr().to_string(), 1)]).await.unwrap();
     assert_eq!(tried[0].endpoints[0].available, Some(false));
 }
 

@@ -30,6 +30,8 @@ const BAKES_MAX: u32 = 3;
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 /// A node that falls silent in its bake counts as crashed after this time. Until then it may only have lost its link.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// Covers the time from the crash of a leader until there is a new one, also after split votes.
+const ELECTION_MAX: Duration = Duration::from_secs(15);
 
 /// The next action of a rollout on one node.
 enum NodeAction {
@@ -429,10 +431,10 @@ impl ActiveRollout<'_> {
         let has_stopped = observed.reports.get(&node).is_some_and(|report| report.stopping)
             || fleet.absences.get(&node).is_some_and(|absence| absence.planned);
         let works = observed.recent_report(node).is_some_and(|report| !report.load.is_stalled);
-        self.bakes()
-            && !has_stopped
-            && !works
-            && now.since(since).saturating_sub(observed.down_for(node)) < self.policy().bake()
+        // A node that this leader has never heard from may have caused the election, and was silent throughout it.
+        let unobserved = if observed.reports.contains_key(&node) { Duration::ZERO } else { ELECTION_MAX };
+        let served_for = now.since(since).saturating_sub(observed.down_for(node) + unobserved);
+        self.bakes() && !has_stopped && !works && served_for < self.policy().bake()
     }
 
     fn await_return(&self, node: NodeId) -> NodeAction {

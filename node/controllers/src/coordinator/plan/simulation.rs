@@ -271,7 +271,7 @@ impl Simulation {
     fn add_target(&mut self, name: &AppName) {
         let before = self.log.fleet.clone();
         let Some(record) = before.candidate(name).and(before.apps.get(name)) else { return };
-        let target = Target::new(&format!("added{}:80", before.index), 1);
+        let target = Target::new(format!("added{}:80", before.index), 1);
         let live = before.generations_of(name).filter(|(_, it)| it.state <= GenerationState::Serving);
         let specs = live.map(|(generation, record)| {
             let mut spec = flotilla_spec::AppSpec::clone(&record.spec);
