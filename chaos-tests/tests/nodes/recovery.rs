@@ -150,7 +150,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     fleet.apply(&app("mail", "9001", &mail)).await.assert_exit(0);
     let runbook = Runbook::open();
     fleet.file("web.toml", &app("web", "9000", &wrong));
-    runbook.run_section("rollouts.md", "Deploy a change", &mut fleet).await;
+    runbook.run_section("rollouts.md", "", &mut fleet).await;
     wait_until_served(&fleet, 9000, "web").await;
     runbook.run_section("backup.md", "Make a backup", &mut fleet).await;
     runbook.run_in_shell(&fleet, "cat ~/.config/flotilla/recovery-keys/* > fra.key");
