@@ -482,13 +482,19 @@ fn unhealthy_pools(
     replaced: ReplacedGeneration<'_>,
 ) -> Option<Obstacle> {
     let needed = new.spec.rollout.min_healthy_targets.unwrap_or(1).min(1);
+    // A drained pool takes nothing away if only new ports lead to it.
+    let has_clients = |pool: &str| {
+        let mut spec = new.spec.clone();
+        spec.listen.retain(|listen| replaced.spec.listen.iter().any(|old| old.port == listen.port));
+        spec.listen.is_empty() || spec.pools_with_traffic().contains(pool)
+    };
     let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], dependency: &Dependency| {
         let in_pool: Vec<_> =
             targets.iter().copied().filter(|target| target.dependency == *dependency).collect();
         let (missing, _) = evaluate_targets(&in_pool, needed);
         let is_drained =
             of.spec.pools().any(|pool| dependency.pool() == Some(pool.name) && !of.has_endpoint(&pool));
-        match missing.is_none() && needed > 0 && is_drained {
+        match missing.is_none() && needed > 0 && is_drained && dependency.pool().is_some_and(has_clients) {
             true => blocked(DRAINED),
             false => missing,
         }
