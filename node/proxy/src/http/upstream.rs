@@ -9,6 +9,7 @@
 
 use std::{
     rc::Rc,
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -27,6 +28,7 @@ use flotilla_net::{
 };
 use flotilla_rules::{error::ProxyError, headers};
 use flotilla_spec::{Retry, UpstreamProtocol};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     body::{BodySource, MessageWriter},
@@ -142,6 +144,8 @@ pub(crate) struct UpstreamResponse {
     pub(crate) in_flight: InFlight,
     success: ProvisionalSuccess,
     pool: u16,
+    /// The endpoint's token at the time of its choice. After a failover it has a new one.
+    down_token: Option<Arc<CancellationToken>>,
     /// How much of the request had been sent upstream when the response head arrived.
     pub(crate) upload: UploadState,
     /// Whether the rest of the request body is still forwarded after the response has ended.
@@ -153,16 +157,10 @@ pub(crate) struct UpstreamResponse {
 
 impl UpstreamResponse {
     /// Returns what closes a tunnel to the endpoint, if its pool closes sessions.
-    pub(crate) fn session_health(
-        &self,
-        worker: &Worker,
-        worker_config: &WorkerConfig,
-    ) -> Option<TargetHealth> {
-        let (local, index, to) = (&worker_config.local, usize::from(self.pool), &self.in_flight.0);
-        let view = local.pools.get(index).filter(|pool| pool.config.closes_sessions())?.view(worker);
-        let endpoint = view.set.endpoints.iter().find(|one| one.is(&to.address, &to.target))?;
-        let checks = local.generation.pools[index].task.upgrade();
-        Some(TargetHealth { down_token: endpoint.down_token.clone()?, checks })
+    pub(crate) fn session_health(&self, worker_config: &WorkerConfig) -> Option<TargetHealth> {
+        let down_token = self.down_token.clone()?;
+        let pool = worker_config.local.generation.pools.get(usize::from(self.pool))?;
+        Some(TargetHealth { down_token, checks: pool.task.upgrade() })
     }
 
     /// Counts a broken body as a failure of the endpoint, unless an incomplete request may be the cause.
@@ -315,6 +313,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
             pool: u16::try_from(req.pool).unwrap_or(u16::MAX),
             upload,
             finishes_upload: upload == UploadState::Sending && state.expects_rest_of_body(req.response),
+            down_token: state.picked.session_token().cloned(),
             in_flight: state.picked.in_flight,
             lease: state.lease,
         })

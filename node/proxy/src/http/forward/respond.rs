@@ -504,7 +504,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     if let Some(end) = flush_response(connection, &worker_config, response_writer).await {
         return Ok(KeepAlive::Close(CloseAction::Reset(end)));
     }
-    let health = upstream_response.session_health(&connection.worker, &worker_config);
+    let health = upstream_response.session_health(&worker_config);
     let Some((upstream, buffered_upstream, active)) =
         upstream_response.conn.into_stream(&connection.worker.buffers)
     else {
