@@ -335,18 +335,19 @@ fn without_auto_rollback_a_rollout_pauses_in_place() {
 }
 
 #[test]
-fn a_superseded_generation_keeps_serving_where_it_was_shifted_and_is_removed_elsewhere() {
+fn a_candidate_with_traffic_is_superseded_only_when_the_next_version_shifts() {
     let mut scenario = Scenario::new();
     let old = scenario.roll_out(&[80], &[N1, N2]);
     let second = scenario.apply_app(APP, &[81], &[N1, N2]);
     scenario.shift(second, N1);
     let third = scenario.apply_app(APP, &[82], &[N1, N2]);
     assert_eq!(scenario.assignments(N1), "5 serve [80], 8 serve [81], 11 prepare [82]");
-    assert_eq!(scenario.assignments(N2), "5 serve [80], 8 remove [81], 11 prepare [82]");
-    assert_eq!(scenario.state(second).0, RolloutState::Superseded);
+    assert_eq!(scenario.assignments(N2), "5 serve [80], 8 prepare [81], 11 prepare [82]");
+    assert_eq!(scenario.state(second).0, RolloutState::Progressing);
     assert_eq!(scenario.fleet.rollouts[&(name(APP), third)].from, Some(old));
     // The third generation rolls back to the last completed one, not to the superseded one.
     scenario.shift(third, N2);
+    assert_eq!(scenario.state(second).0, RolloutState::Superseded);
     scenario.coordinate(Transition::RollBack { app: name(APP), generation: third, reason: "no".to_owned() });
     assert_eq!((scenario.traffic(N1), scenario.traffic(N2)), (Some(old), Some(old)));
 }
@@ -1026,9 +1027,8 @@ fn each_wave_is_an_event_with_the_reason_for_advancing() {
     scenario.apply(Change::DeleteApp { app: name(APP), if_version: None });
     let events: Vec<_> = scenario.fleet.events.iter().rev().map(|event| event.message.as_str()).collect();
     assert_eq!(events[0], "app app-1 deleted");
-    assert_eq!(events[1], "the rollout of version 3 is superseded");
-    assert!(events[2].starts_with("version 3 accepted"), "{}", events[2]);
-    assert_eq!(events[3], "the rollout of version 2 is superseded");
+    assert_eq!(events[1..3], [2, 3].map(|version| format!("the rollout of version {version} is superseded")));
+    assert!(events[3].starts_with("version 3 accepted"), "{}", events[3]);
     let long = "version 2 receives 100 % of the traffic on n2, n3; fully rolled out on n1 (éé";
     assert!(events[4].starts_with(long) && events[4].ends_with("é…"), "{}", events[4]);
     assert!((EVENT_BYTES_MAX - 1..=EVENT_BYTES_MAX).contains(&events[4].len()), "{}", events[4].len());

@@ -217,12 +217,19 @@ fn the_encoding_of_restored_apps_is_stable() {
     let spec = spec(&name(1), &[8080]);
     let past = history_of(&spec, 2);
     let apply = ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] };
-    let chosen = ChosenTarget { target: "db:1".to_owned(), address: "10.0.0.1:1".to_owned() };
-    let chosen = [("default".to_owned(), chosen)].into();
-    let change =
-        Change::RestoreApps { apps: vec![RestoreApp { apply, version: 4, past, sync: None, chosen }] };
-    let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
+    let batch_with = |chosen| {
+        let app = RestoreApp { apply: apply.clone(), version: 4, past: past.clone(), sync: None, chosen };
+        Batch(vec![Command {
+            request: None,
+            time: Timestamp(7),
+            change: Change::RestoreApps { apps: vec![app] },
+        }])
+    };
+    let batch = batch_with(Default::default());
     assert_eq!(decode_batch(&check_golden("restore.hex", &encode_batch(&batch))), Ok(batch));
+    let chosen = ChosenTarget { target: "db:1".to_owned(), address: "10.0.0.1:1".to_owned() };
+    let batch = batch_with([("default".to_owned(), chosen)].into());
+    assert_eq!(decode_batch(&encode_batch(&batch)), Ok(batch));
 }
 
 #[test]
