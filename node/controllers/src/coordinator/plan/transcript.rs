@@ -14,7 +14,7 @@
 //! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [accepted=N] [rejected=N] [slow=N]
 //!                           adds to that generation's counters on the node
 //! rate N APP COUNT          the app's requests per second on the node
-//! steer APP pause|resume|promote|promote-in-full|abort
+//! steer APP pause|resume|promote|promote-in-full|abort [VERSION]
 //! down N.. | up N..         stops reporting, and is lost after 24h; reports again
 //! node N AVAILABILITY
 //! version N VERSION         the node now runs this version
@@ -114,7 +114,7 @@ impl Scenario {
                 );
                 self.nodes.get_mut(&id).unwrap().loads.insert(app(of), load);
             }
-            ["steer", name, action] => {
+            ["steer", name, action, version @ ..] => {
                 let steer = match *action {
                     "pause" => RolloutAction::Pause,
                     "resume" => RolloutAction::Resume,
@@ -123,7 +123,8 @@ impl Scenario {
                     "abort" => RolloutAction::Abort,
                     other => panic!("unknown rollout action: {other}"),
                 };
-                self.change(Change::Steer { app: app(name), if_version: None, steer }, out);
+                let if_version = version.first().map(|number| number.parse().unwrap());
+                self.change(Change::Steer { app: app(name), if_version, steer }, out);
             }
             ["down", names @ ..] => self.set_up(names, false),
             ["up", names @ ..] => self.set_up(names, true),
