@@ -24,7 +24,6 @@ pub(crate) enum BalancerCommand {
         after_help = "Examples:
   flotilla balancer add haproxy edge --address 10.0.0.9:9999 --app web
   flotilla balancer add envoy mesh --port 7403
-  flotilla balancer add nginx local --node n1
   flotilla balancer add agent-check edge-agents --port 7402
   flotilla balancer add tcp-check web-check --port 7410 --app web"
     )]
@@ -43,4 +42,16 @@ pub(crate) fn run(command: BalancerCommand, globals: &GlobalArgs) -> Result<Exit
         BalancerCommand::Export(args) => globals.block_on(export::run(args, globals)),
         BalancerCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
     }
+}
+
+/// The options that an export and a registered load balancer share.
+#[derive(Debug, clap::Args)]
+struct FrontArgs {
+    /// Only the nodes with this label, or with `KEY=` those without it; may be repeated. Needed where
+    /// `placement.require` gives the nodes of a port different apps
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::node::parse_label)]
+    labels: Vec<(String, String)>,
+    /// Accept that rules about addresses, such as allow lists, see the load balancer's address instead of the client's
+    #[arg(long)]
+    hide_clients: bool,
 }

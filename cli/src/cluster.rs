@@ -7,6 +7,7 @@ mod ca;
 pub(crate) mod finalize;
 mod init;
 mod join;
+mod rebalance;
 mod recover;
 mod recovery_key;
 mod rejoin;
@@ -58,6 +59,7 @@ pub(crate) enum ClusterCommand {
   flotilla cluster alarm list"
     )]
     Alarm(alarm::AlarmCommand),
+    Rebalance(rebalance::Args),
     Promote(vote::Promote),
     Demote(vote::Demote),
     TransferLeader(vote::TransferLeader),
@@ -92,6 +94,7 @@ pub(crate) fn run(command: ClusterCommand, globals: &GlobalArgs) -> Result<Exit,
         ClusterCommand::Recover(args) => globals.block_on(recover::run(args, globals)),
         ClusterCommand::Rejoin(args) => globals.block_on(rejoin::run(args, globals)),
         ClusterCommand::Alarm(command) => globals.block_on(alarm::run(command, globals)),
+        ClusterCommand::Rebalance(args) => globals.block_on(rebalance::run(args, globals)),
         ClusterCommand::Promote(args) => globals.block_on(vote::promote(args, globals)),
         ClusterCommand::Demote(args) => globals.block_on(vote::demote(args, globals)),
         ClusterCommand::TransferLeader(args) => globals.block_on(vote::transfer_leader(args, globals)),

@@ -4,7 +4,7 @@ use flotilla_api::{
     health::Severity,
     state::{AppHealthState, AppState, FleetState, NodeHealthState, NodeState},
     v1::{
-        App, AppHealth, HealthProblem, HealthReply, HealthRequest, Node, NodeHealth,
+        App, AppHealth, HealthProblem, HealthReply, HealthRequest, Node, NodeHealth, PortReadiness,
         fleet_health_client::FleetHealthClient,
     },
 };
@@ -115,6 +115,28 @@ pub(crate) fn node_state(node: &Node) -> &str {
     }
 }
 
+/// Says on which ports load balancers send a node clients, and why not.
+pub(crate) fn readiness(node: &NodeHealth) -> String {
+    let describe = |PortReadiness { ports, ready, reason }: &PortReadiness| {
+        let answer = if *ready { "yes" } else { "no" };
+        match &ports[..] {
+            [] => format!("{answer}: {reason}"),
+            ports => format!("{answer} on {}: {reason}", flotilla_api::health::list_names("port", ports)),
+        }
+    };
+    match node.state() {
+        _ if !node.ports.is_empty() => Vec::from_iter(node.ports.iter().map(describe)).join("; "),
+        Some(
+            NodeHealthState::Healthy
+            | NodeHealthState::Cordoned
+            | NodeHealthState::Draining
+            | NodeHealthState::Degraded,
+        ) => "yes".to_owned(),
+        Some(NodeHealthState::Stopped | NodeHealthState::Drained) => "no".to_owned(),
+        Some(NodeHealthState::Down | NodeHealthState::Unknown) | None => "-".to_owned(),
+    }
+}
+
 /// Whether a node is known to be unreachable, and not because it was drained and stopped.
 pub(crate) fn is_unreachable(node: &Node) -> bool {
     let health = node.health.as_ref().and_then(NodeHealth::state);
@@ -178,6 +200,7 @@ pub(crate) fn node_json(node: &NodeHealth) -> Value {
         "name": node.name,
         "state": node.state,
         "reason": node.reason,
+        "ports": crate::json::list(&node.ports, |one| json!({ "ports": one.ports, "ready": one.ready, "reason": one.reason })),
         "oldProcesses": Value::from_iter(old_processes),
     })
 }

@@ -115,6 +115,8 @@ pub(crate) fn balancer(balancer: &Balancer) -> Value {
         Some(Kind::Nginx(nginx)) => ("nginx", json!({ "node": nginx.node })),
         None => ("unknown", Value::Null),
     };
+    object["labels"] = json!(balancer.labels);
+    object["hideClients"] = json!(balancer.hide_clients);
     object["balancer"] = json!(kind);
     object[kind] = settings;
     object

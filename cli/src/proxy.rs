@@ -135,8 +135,10 @@ pub(crate) fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     control.block_on(serve(args, globals))
 }
 
-/// Serves the directories that a cluster would get as bundles from where they are.
+/// Gives the listeners the settings of their ports, and serves the directories that a cluster would get as bundles from
+/// where they are.
 fn with_roots(SpecSet { mut specs, packs }: SpecSet) -> Specs {
+    specs.apps = specs.resolved_apps();
     for files in specs.apps.iter_mut().flat_map(|app| &mut app.route).flat_map(|route| &mut route.files) {
         if let Some(pack) = packs.iter().find(|pack| Some(pack.id) == files.bundle()) {
             (files.root, files.upload) = (Some(pack.directory.display().to_string()), None);

@@ -88,7 +88,7 @@ pub(crate) struct FileStamp {
 /// stdin (`-`), as one set. Spec errors are printed to stderr, and the returned failure then has no message, only exit
 /// code 2.
 pub(crate) fn read(inputs: &[String], output: &Output) -> Result<Vec<AppSpec>, Failure> {
-    read_all(inputs, output).map(|set| set.specs.apps)
+    read_all(inputs, output).map(|set| set.specs.resolved_apps())
 }
 
 /// Reads the apps from spec files like [`read`], and also returns the cluster-wide settings in those files, such as

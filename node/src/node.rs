@@ -31,7 +31,6 @@ use crate::{
     api::context::{Components, ControlPlane, NodeContext},
     balancer::{
         self, addresses,
-        check_history::SharedChecks,
         local::{LocalReadiness, Start},
     },
     certificates::{self, RoutesTo},
@@ -251,7 +250,6 @@ impl Node {
             bundles: Arc::new(crate::bundles::Bundles::new(&config)),
             audit_queue: Arc::default(),
             dashboard_tokens: Arc::default(),
-            checks: Arc::new(SharedChecks::new(config.balancer_delay)),
             config,
             ticket_keys: Arc::new(SharedTicketKeys::new(proxy.clone())),
             proxy,
@@ -476,7 +474,7 @@ impl Node {
                 desired.subscribe(),
                 running.clone(),
                 self.shared.stopping.clone(),
-                self.shared.checks.clone(),
+                config.balancer_delay,
                 start,
             )
             .with_peer_index(self.peer_index)
@@ -669,6 +667,7 @@ impl Node {
             balancers: balancers.observed.subscribe(),
             status: control.coordinator.clone(),
             lost_after: config.lost_after,
+            election_max: config.raft.election_max,
             rebalances: config.rebalances,
             bootstrap_trust,
         };

@@ -230,10 +230,14 @@ impl Standalone {
     }
 }
 
-/// Fails if two apps that share a port need different listener settings on it.
+/// Fails if two apps that share a port need different listener settings on it, or one needs settings that it lacks.
 fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
     let mut ports = BTreeMap::new();
     for app in apps {
+        if let Some(found) = flotilla_spec::validate_trust(app).pop() {
+            let source = PrepareError::Invalid(format!("{}: {}", found.path, found.message));
+            return Err(ApplyError::Prepare { app: app.name.clone(), source });
+        }
         for listen in app.listen.iter().filter(|listen| listen.port != 0) {
             let key = (listen.address, listen.port, listen.protocol == Protocol::Udp);
             let (first, settings) = *ports.entry(key).or_insert((&app.name, listen));

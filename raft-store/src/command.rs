@@ -197,6 +197,10 @@ pub enum Change {
     RemoveBalancer {
         name: String,
     },
+    /// Stores `[[port]]` tables. Empty settings remove those of their port.
+    SetPorts {
+        ports: flotilla_spec::PortTrusts,
+    },
     /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
     /// Changes no other state.
     RecordSyncEvent {
@@ -289,6 +293,7 @@ pub struct RestoreApp {
     pub sync: Option<SyncState>,
     /// The choice of each failover pool. It arrives with the app, so that no node returns to a former primary.
     pub chosen: BTreeMap<String, ChosenTarget>,
+    pub port_trust: flotilla_spec::PortTrusts,
 }
 
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
@@ -338,6 +343,8 @@ pub enum Transition {
     ChoosePorts { node: NodeId, app: AppName, generation: GenerationId, taken: Vec<u16> },
     /// Moves the drain of a node to its next phase.
     AdvanceDrain { node: NodeId, phase: DrainPhase, why: String },
+    /// Cancels a drain that has reached its deadline, and whose node is still needed.
+    FailDrain { node: NodeId, why: String },
     /// Records that a node went down, was stopped or came back up.
     RecordPresence { node: NodeId, presence: Presence, why: String },
     /// Sets the target that all nodes use in a pool with `balance = "failover"`.
@@ -368,7 +375,7 @@ impl Transition {
             | Self::Note { app, .. }
             | Self::ChooseTarget { app, .. }
             | Self::Scale { app, .. } => Some(app),
-            Self::AdvanceDrain { .. } | Self::RecordPresence { .. } => None,
+            Self::AdvanceDrain { .. } | Self::FailDrain { .. } | Self::RecordPresence { .. } => None,
         }
     }
 }

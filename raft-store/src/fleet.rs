@@ -40,6 +40,7 @@ pub(crate) mod migration;
 mod module;
 mod node_view;
 mod port;
+mod port_trust;
 mod purge;
 mod recover;
 mod rejoin;
@@ -76,6 +77,7 @@ use migration::Rule;
 pub use migration::{Admission, PREVIOUS_RELEASE, TooNew, describe_new_key, is_supported_release};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
 pub use port::{PortId, PortOwners};
+pub use port_trust::{PortTable, VersionSource};
 pub use purge::{CachePurge, CachePurges};
 pub use recover::FORMER_MAX;
 pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember};
@@ -146,6 +148,8 @@ pub struct Fleet {
     /// Ports reserved for apps restored from a backup, so that listeners with `port = 0` get the same automatically
     /// allocated ports as before.
     pub port_reservations: PortReservations,
+    /// The `[[port]]` tables, by port.
+    pub port_tables: BTreeMap<u16, PortTable>,
     /// The cluster's keys, users and roles. `None` if mTLS is off, in which case every caller is trusted.
     pub trust: Option<Arc<Trust>>,
     pub teams: Teams,
@@ -342,6 +346,10 @@ impl Fleet {
             Change::PutBalancer { name, balancer, replace } => {
                 self.put_balancer(at, name, balancer, *replace)
             }
+            Change::SetPorts { ports } => {
+                self.set_ports(at, ports);
+                Ok(Reply::Done)
+            }
             Change::RemoveBalancer { name } => self.remove_balancer(at, name),
             Change::RecordSyncEvent { team, source, message } => {
                 self.record_event(at, None, None, format!("sync from {source}: {message}"));
@@ -397,6 +405,7 @@ impl Fleet {
                 self.replace_ports(at, *node, app, *generation, taken)
             }
             Transition::AdvanceDrain { node, phase, why } => self.advance_drain(at, *node, *phase, why),
+            Transition::FailDrain { node, why } => self.fail_drain(at, *node, why),
             Transition::RecordPresence { node, presence, why } => {
                 self.record_liveness(at, *node, *presence, why)
             }

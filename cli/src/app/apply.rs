@@ -3,8 +3,8 @@
 use flotilla_api::{
     state::RolloutState,
     v1::{
-        AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, Sender, WatchRolloutRequest,
-        app_changed::Outcome,
+        AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, Sender, SetPortsRequest,
+        WatchRolloutRequest, app_changed::Outcome,
     },
 };
 use flotilla_spec::{AppSpec, Specs};
@@ -179,11 +179,14 @@ pub(crate) async fn apply(
 ) -> Result<Exit, Failure> {
     let changes = app_changes(&specs.apps, None)?;
     upload(globals, client, specs, &changes, Sender::User).await?;
+    if !specs.ports.is_empty() {
+        set_ports(globals, client, specs).await?;
+    }
     let reply = send(globals, client, changes, Sender::User, Pace::AsSpecified).await?;
     wait_and_report(globals, client, &reply.apps, Wait::Serving).await
 }
 
-/// Sends the modules, `[acme]` and the apps of spec files. Returns `None` if they have only `[acme]`.
+/// Sends the modules, `[acme]`, `[[port]]` and the apps of spec files. Returns `None` if they have no apps.
 pub(crate) async fn submit(
     globals: &GlobalArgs,
     client: &Client,
@@ -193,25 +196,42 @@ pub(crate) async fn submit(
     pace: Pace,
 ) -> Result<Option<ApplyAppsReply>, Failure> {
     upload(globals, client, specs, &changes, sender).await?;
+    let is_alone = changes.is_empty() && specs.ports.is_empty();
+    // The apps need the settings first, which must not change if the apps are rejected.
+    let plan = match specs.has_settings() && !is_alone {
+        true => Some(plan::fetch(client, changes.clone(), specs, sender).await?),
+        false => None,
+    };
+    // Without a change, a deployer may apply a directory that has the tables.
+    if plan.as_ref().is_some_and(|plan| !plan.reply.changed_ports.is_empty()) {
+        set_ports(globals, client, specs).await?;
+    } else if changes.is_empty() && !specs.ports.is_empty() {
+        globals.output.note("= the settings of the ports are unchanged");
+    }
     if let Some(acme) = &specs.acme {
-        let note_stored = || {
+        cert::set_issuer(globals, client, acme).await?;
+        if plan.is_none_or(|plan| plan.new_acme.is_some()) {
             globals
                 .output
                 .note(format!("ACME settings stored; they apply to the next orders from {}", acme.directory));
-        };
-        if changes.is_empty() {
-            cert::set_issuer(globals, client, acme).await?;
-            note_stored();
-            return Ok(None);
-        }
-        // The apps need the settings first, which must not change if the apps are rejected.
-        let plan = plan::fetch(client, changes.clone(), specs, sender).await?;
-        cert::set_issuer(globals, client, acme).await?;
-        if plan.new_acme.is_some() {
-            note_stored();
         }
     }
+    if changes.is_empty() && specs.has_settings() {
+        return Ok(None);
+    }
     send(globals, client, changes, sender, pace).await.map(Some)
+}
+
+async fn set_ports(globals: &GlobalArgs, client: &Client, specs: &Specs) -> Result<(), Failure> {
+    let request = SetPortsRequest { request: Some(client.request_id()), ports: plan::ports_json(specs) };
+    let call = async |channel| fleet(channel).set_ports(request.clone()).await;
+    warn(globals, &client.write(globals.rollout_timeout(), call).await?.warnings);
+    let ports = Vec::from_iter(specs.ports.keys().map(u16::to_string));
+    globals.output.note(format!(
+        "✓ the settings of {} are in effect",
+        flotilla_api::health::list_names("port", &ports)
+    ));
+    Ok(())
 }
 
 /// Uploads the modules and bundles that the fleet lacks.
@@ -287,9 +307,9 @@ pub(crate) async fn wait(
     Ok((result.exit, result.rollouts))
 }
 
-/// Like [`app_changes`], but accepts files that have only `[acme]`.
+/// Like [`app_changes`], but accepts files that have only `[acme]` or `[[port]]`.
 pub(crate) fn changes_of(specs: &Specs, if_version: Option<u64>) -> Result<Vec<AppChange>, Failure> {
-    if specs.apps.is_empty() && specs.acme.is_some() {
+    if specs.apps.is_empty() && specs.has_settings() {
         Ok(Vec::new())
     } else {
         app_changes(&specs.apps, if_version)

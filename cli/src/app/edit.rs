@@ -94,7 +94,7 @@ async fn submit(
     version: u64,
 ) -> Result<ApplyAppsReply, Failure> {
     let specs = spec_file::read_all(&[file.display().to_string()], &globals.output)?;
-    if specs.acme.is_some() || !matches!(&specs.apps[..], [edited] if edited.name == original.name) {
+    if specs.has_settings() || !matches!(&specs.apps[..], [edited] if edited.name == original.name) {
         return Err(Failure::usage(format!("the edited file must contain only the app `{}`", original.name)));
     }
     spec_file::warn(&specs, &globals.output);

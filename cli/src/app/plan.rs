@@ -40,7 +40,9 @@ pub(crate) struct Plan {
 
 impl Plan {
     fn is_pending(&self) -> bool {
-        self.new_acme.is_some() || self.reply.apps.iter().any(has_changes)
+        self.new_acme.is_some()
+            || !self.reply.changed_ports.is_empty()
+            || self.reply.apps.iter().any(has_changes)
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -49,13 +51,17 @@ impl Plan {
             "index": self.reply.index,
             "apps": json::list(&self.reply.apps, json::plan),
             "appsUnchanged": self.reply.apps_unchanged,
+            "portsChanged": self.reply.changed_ports,
             "acmeChanged": self.new_acme.is_some(),
         })
     }
 
     pub(super) fn render(&self, style: Style) -> String {
         let acme = |directory| format!("{} [acme]   new settings for {directory}\n", style.yellow("~"));
-        self.new_acme.as_ref().map(acme).unwrap_or_default() + render(&self.reply, style).as_str()
+        let port =
+            |port| format!("{} [[port]] {port}   new settings, on all nodes at once\n", style.yellow("~"));
+        let settings = self.new_acme.iter().map(acme).chain(self.reply.changed_ports.iter().map(port));
+        settings.chain([render(&self.reply, style)]).collect()
     }
 
     pub(crate) fn print(&self, globals: &GlobalArgs) -> Result<(), Failure> {
@@ -120,11 +126,21 @@ pub(crate) async fn fetch(
 ) -> Result<Plan, Failure> {
     migration::check_may_send_specs(client).await?;
     let acme = specs.acme.as_ref().and_then(|acme| serde_json::to_vec(acme).ok()).unwrap_or_default();
-    let request =
-        PlanAppsRequest { apps, modules: modules::pending(&specs.modules), sender: sender.into(), acme };
+    let request = PlanAppsRequest {
+        apps,
+        modules: modules::pending(&specs.modules),
+        sender: sender.into(),
+        acme,
+        ports: ports_json(specs),
+    };
     let reply = client.read(async |channel| fleet(channel).plan_apps(request.clone()).await).await?;
     let new_acme = specs.acme.as_ref().filter(|_| reply.changes_acme).map(|acme| acme.directory.clone());
     Ok(Plan { reply, new_acme })
+}
+
+pub(super) fn ports_json(specs: &Specs) -> Vec<u8> {
+    let tables = Some(flotilla_spec::Port::tables(&specs.ports)).filter(|tables| !tables.is_empty());
+    tables.and_then(|tables| serde_json::to_vec(&tables).ok()).unwrap_or_default()
 }
 
 fn render(reply: &PlanAppsReply, style: Style) -> String {
@@ -244,6 +260,7 @@ mod tests {
     fn a_plan_names_fields_nodes_and_warnings() {
         let reply = PlanAppsReply {
             changes_acme: false,
+            changed_ports: Vec::new(),
             apps: vec![AppPlan {
                 app: "web".to_owned(),
                 outcome: Outcome::Changed.into(),
@@ -298,6 +315,7 @@ mod tests {
             index: 7,
             cluster: "dev".to_owned(),
             changes_acme: false,
+            changed_ports: Vec::new(),
         };
         assert_eq!(
             render(&reply, Style::PLAIN),

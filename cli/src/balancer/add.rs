@@ -26,7 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum AddCommand {
     Haproxy(Haproxy),
     Envoy(Envoy),
-    Nginx(Nginx),
     AgentCheck(AgentCheck),
     TcpCheck(TcpCheck),
 }
@@ -38,6 +37,8 @@ struct CommonArgs {
     /// App to sync to the balancer; may be repeated [default: all apps, including future ones]
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
+    #[command(flatten)]
+    front: super::FrontArgs,
     /// Minimum interval between two updates, such as 5s
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     min_interval: Option<Duration>,
@@ -100,23 +101,6 @@ pub(crate) struct Envoy {
     admin: Vec<String>,
 }
 
-/// nginx with the stream module, on the same machine as a node
-///
-/// The node writes the upstreams to a file, has nginx test the configuration, reloads nginx and waits for the new
-/// workers. The `[nginx]` section of its node.toml sets the paths of the file and of the nginx binary;
-/// deploy/load-balancer lists the permissions that the node needs. For nginx on another machine, see `flotilla lb
-/// export`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
-  flotilla balancer add nginx local --node n1 --min-interval 5s")]
-pub(crate) struct Nginx {
-    #[command(flatten)]
-    common: CommonArgs,
-    /// Node on whose machine nginx runs
-    #[arg(long)]
-    node: String,
-}
-
 /// HAProxy agent checks, served on one port of each node
 ///
 /// With `agent-check agent-port PORT agent-send "port=443\n"` on the server line, HAProxy polls each node for the state
@@ -161,7 +145,6 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
         AddCommand::Envoy(Envoy { common, port, admin }) => {
             (common, Kind::Envoy(balancer::Envoy { port: port.into(), admin }))
         }
-        AddCommand::Nginx(Nginx { common, node }) => (common, Kind::Nginx(balancer::Nginx { node })),
         AddCommand::AgentCheck(AgentCheck { common, port }) => {
             (common, Kind::AgentCheck(balancer::AgentCheck { port: port.into() }))
         }
@@ -175,6 +158,8 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
         apps: common.apps,
         min_interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
         kind: Some(kind),
+        labels: common.front.labels.into_iter().collect(),
+        hide_clients: common.front.hide_clients,
     };
     let client = globals.client();
     let request = PutBalancerRequest {

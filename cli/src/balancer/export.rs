@@ -36,6 +36,8 @@ pub(crate) struct Args {
     /// Export only this app; may be repeated
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
+    #[command(flatten)]
+    front: super::FrontArgs,
     /// Print only the backends, upstreams or load assignments
     #[arg(long)]
     servers_only: bool,
@@ -77,6 +79,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         apps: args.apps.clone(),
         servers_only: args.servers_only,
         watch: args.watch,
+        labels: args.front.labels.iter().cloned().collect(),
+        hide_clients: args.front.hide_clients,
     };
     let client = globals.client();
     if !args.watch {
@@ -114,6 +118,15 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             Err(status) => Some(status),
         };
         match error {
+            // The file stays as it is, and is kept up to date again once the operator has removed the cause.
+            Some(status) if last.is_some() && status.code() == tonic::Code::FailedPrecondition => {
+                let refusal = vec![status.message().to_owned()];
+                if notes != refusal {
+                    globals.output.eprint(&format!("failed to update the export: {}", status.message()));
+                    notes = refusal;
+                }
+                sleep(RECONNECT_DELAY).await;
+            }
             Some(status) if !crate::exit::is_transient(&status) => return Err(status.into()),
             Some(_) | None => sleep(RECONNECT_DELAY).await,
         }

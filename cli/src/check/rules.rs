@@ -214,7 +214,9 @@ fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
         }
         ProblemKind::NodeOverloaded => Some(Check::problem("W0725", message, &problem.hint)),
         ProblemKind::NodePanicked => Some(Check::warning("W0726", message, &problem.hint)),
-        ProblemKind::NodeFault => Some(Check::warning("W0729", message, &problem.hint)),
+        ProblemKind::NodeFault | ProblemKind::DrainStuck => {
+            Some(Check::warning("W0729", message, &problem.hint))
+        }
         ProblemKind::QuorumAtRisk => Some(Check::warning("W0721", message, &problem.hint)),
         _ => None,
     }
@@ -228,7 +230,9 @@ fn check_traffic_problem(problem: &HealthProblem, paused: &BTreeSet<String>) -> 
         ProblemKind::TargetDown | ProblemKind::NodeConnectivity => ("W0712", true),
         ProblemKind::DiscoveryError => ("W0712", false),
         ProblemKind::AppDown | ProblemKind::AppDegraded | ProblemKind::FailoverSplit => ("W0713", true),
-        ProblemKind::RolloutFailed | ProblemKind::RolloutStuck => ("W0713", is_critical),
+        ProblemKind::RolloutFailed | ProblemKind::RolloutStuck | ProblemKind::MoveStuck => {
+            ("W0713", is_critical)
+        }
         // A rollout that only waits to be promoted has the same kind.
         ProblemKind::RolloutPaused if problem.apps.iter().any(|app| paused.contains(app)) => ("W0713", false),
         ProblemKind::CertificateExpired | ProblemKind::CertificateExpiring => {

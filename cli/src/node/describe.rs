@@ -67,6 +67,7 @@ fn render(node: &Node, problems: &[HealthProblem], ports: &[PortAssignment], out
     let report = node.report_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", age(ms)));
     let mut rows = vec![vec![text("state"), state(health::node_state(node))]];
     let fields = [
+        ("ready", node.health.as_ref().map(health::readiness).unwrap_or_default()),
         ("role", node.role.clone()),
         ("id", node.id.to_string()),
         ("version", node.version.clone()),

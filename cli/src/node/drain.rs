@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Move all traffic off a node without dropping any
 ///
 /// A drain has four phases. Lame duck: the node serves until another node of each of its apps is up in the load
-/// balancers, even beyond the deadline. Quiet: it leaves them, and waits until no new sessions start. Draining: clients are gradually asked to
+/// balancers; the drain fails if that takes until the deadline. Quiet: it leaves them, and waits until no new sessions start. Draining: clients are gradually asked to
 /// reconnect elsewhere. Empty: no sessions are left, and the node releases its apps. Sessions that are still open at
 /// the deadline are force-closed. `flotilla node undrain` cancels the drain in any phase.
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
   flotilla node drain n3 --deadline 30s     force-close sessions that last longer
   flotilla node drain n3 --no-wait
 
-Exits with 1 if connections were force-closed at the deadline.")]
+Exits with 1 if an app had no successor, or connections were force-closed, at the deadline.")]
 pub(crate) struct Args {
     /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
@@ -96,11 +96,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     if let Some(drain) = &mut node.drain {
         drain.last_of.clone_from(&last_of);
     }
-    let Some(drain) = node.drain.clone() else {
-        return Err(Failure::new(Exit::Failed, format!("the drain of {} was cancelled", node.name)));
-    };
     let took = clock_time(started.elapsed());
-    if drain.phase() == DrainPhase::Empty || args.force {
+    if node.drain.as_ref().and_then(Drain::phase) == Some(DrainPhase::Empty) || args.force {
         let unserved = match last_of.is_empty() {
             true => String::new(),
             false => format!(", and no node serves {}", format_app_names(&last_of)),
@@ -149,7 +146,7 @@ pub(super) enum DrainOutcome {
     Detached,
 }
 
-/// Watches a node drain until it finishes or is cancelled, and prints one line for each phase and each reason for
+/// Watches a node drain until it finishes or fails, and prints one line for each phase and each reason for
 /// waiting.
 pub(super) async fn follow(
     client: &Client,
@@ -157,14 +154,20 @@ pub(super) async fn follow(
     mut node: Node,
 ) -> Result<DrainOutcome, Failure> {
     let deadline = Instant::now() + globals.rollout_timeout();
-    let mut last_line = String::new();
+    let (mut last_line, mut waited) = (String::new(), String::new());
     loop {
-        let Some(drain) = node.drain.as_ref().filter(|drain| !drain.over) else {
-            if let Some(drain) = &node.drain {
-                globals.output.note(progress_line(&node.name, drain));
-            }
-            return Ok(DrainOutcome::Finished(Box::new(node)));
+        let Some(drain) = &node.drain else {
+            let message = format!("the drain of {} was cancelled{waited}", node.name);
+            return Err(Failure::new(Exit::Failed, message)
+                .help("the node serves as before; `flotilla events` shows whether its deadline or a user ended the drain"));
         };
+        if drain.over {
+            globals.output.note(progress_line(&node.name, drain));
+            return Ok(DrainOutcome::Finished(Box::new(node)));
+        }
+        if let Some(reason) = drain.waiting.first() {
+            waited = format!(" while it waited: {reason}");
+        }
         let current_line = progress_line(&node.name, drain);
         // Skip lines that differ only in their numbers; otherwise a countdown would print a line every second.
         if without_numbers(&current_line) != without_numbers(&last_line) {

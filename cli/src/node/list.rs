@@ -65,9 +65,9 @@ fn render(nodes: &[Node], output: &Output) -> String {
 }
 
 fn rows(nodes: &[Node], format: Format) -> (&'static [&'static str], Vec<Vec<TableCell>>) {
-    const COLUMNS: &[&str; 12] = &[
-        "NODE", "ID", "REGION", "ZONE", "ROLE", "STATE", "VERSION", "APPS", "CONNS", "ADDRESS", "REPORT",
-        "LABELS",
+    const COLUMNS: &[&str; 13] = &[
+        "NODE", "ID", "REGION", "ZONE", "ROLE", "STATE", "VERSION", "APPS", "CONNS", "ADDRESS", "READY",
+        "REPORT", "LABELS",
     ];
     let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
     let row = |node: &Node| {
@@ -85,6 +85,7 @@ fn rows(nodes: &[Node], format: Format) -> (&'static [&'static str], Vec<Vec<Tab
             number(node.apps.to_string()),
             number(health::if_current(node, node.connections.to_string())),
             text(&node.cluster_address),
+            text(or_dash(&node.health.as_ref().map(health::readiness).unwrap_or_default())),
             text(node.report_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", age(ms)))),
             text(or_dash(&labels.join(","))),
         ];

@@ -63,9 +63,6 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Ok(Exit::Done);
     }
     match follow(&client, globals, node.clone()).await? {
-        DrainOutcome::Finished(node) if node.drain.is_none() => {
-            return Err(Failure::new(Exit::Failed, format!("the removal of {name} was cancelled")));
-        }
         DrainOutcome::Finished(_) => wait_until_removed(&client, globals, id, &name).await?,
         DrainOutcome::Removed(_) => {}
         DrainOutcome::Detached => return Ok(Exit::Interrupted),

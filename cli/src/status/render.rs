@@ -89,9 +89,10 @@ fn nodes(status: &FleetStatus, output: &Output) -> String {
             text(or_dash(&node.version)),
             number(node.apps.to_string()),
             number(health::if_current(&node, node.connections.to_string())),
+            text(health::readiness(health)),
         ]
     };
-    let columns = ["NODE", "STATE", "ROLE", "ZONE", "VERSION", "APPS", "CONNS"];
+    let columns = ["NODE", "STATE", "ROLE", "ZONE", "VERSION", "APPS", "CONNS", "READY"];
     section("Nodes", &summary, &columns, nodes.into_iter().map(row).collect(), output)
 }
 

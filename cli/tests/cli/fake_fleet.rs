@@ -175,6 +175,14 @@ impl fleet_server::Fleet for Service {
         next_response(&self.0.describe)
     }
 
+    async fn set_ports(&self, _: Request<SetPortsRequest>) -> Reply<SetPortsReply> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn rebalance(&self, _: Request<RebalanceRequest>) -> Reply<RebalanceReply> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn list_ports(&self, _: Request<ListPortsRequest>) -> Reply<ListPortsReply> {
         Err(Status::unimplemented(""))
     }

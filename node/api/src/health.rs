@@ -69,6 +69,10 @@ states! {
         AppUnguarded = "app_unguarded",
         /// The nodes send the new sessions of a failover pool to different targets.
         FailoverSplit = "failover_split",
+        /// A draining node stays in the load balancers, because an app has no successor.
+        DrainStuck = "drain_stuck",
+        /// An app stays on a node that it should leave, because it has no successor.
+        MoveStuck = "move_stuck",
     }
 }
 
@@ -83,6 +87,7 @@ impl ProblemKind {
             | Self::NodeOverloaded
             | Self::NodeConnectivity
             | Self::NodePanicked
+            | Self::DrainStuck
             | Self::NodeFault => SubjectType::Node,
             Self::TargetDown | Self::DiscoveryError => SubjectType::Target,
             Self::AppDown
@@ -95,6 +100,7 @@ impl ProblemKind {
             | Self::DomainError
             | Self::DomainAsk
             | Self::AppUnguarded
+            | Self::MoveStuck
             | Self::FailoverSplit => SubjectType::App,
             Self::CertificateExpired | Self::CertificateError | Self::CertificateExpiring => {
                 SubjectType::Certificate

@@ -6,6 +6,7 @@
 //! a waiting app early, with the app's own listener settings. The ports are announced to the load balancers for as long
 //! as the app waits.
 
+use std::borrow::Cow;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -94,8 +95,9 @@ pub fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     };
     let waiting = waiting_listeners(fleet, node).into_iter().filter(|waiting| waiting.kind == kind);
     // Apps that share a port have the same settings there.
-    let mut by_address: BTreeMap<_, _> =
-        waiting.map(|waiting| (waiting.listen.address, waiting.listen)).collect();
+    let mut by_address: BTreeMap<_, _> = waiting
+        .map(|waiting| (waiting.listen.address, fleet.effective_listener(&waiting.spec.name, waiting.listen)))
+        .collect();
     let is_needed = !by_address.is_empty() || pending(fleet).any(|(_, challenge)| challenge.kind == kind);
     if !is_needed {
         return Vec::new();
@@ -112,12 +114,13 @@ pub fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     if by_address.is_empty() {
         return vec![default_listener(fleet, port)];
     }
-    let settings = |listen: &Listen| Listen {
+    let settings = |listen: Cow<'_, Listen>| Listen {
         port,
         address: listen.address,
         protocol: Protocol::Http,
         proxy_protocol: listen.proxy_protocol,
         trusted_proxies: listen.trusted_proxies.clone(),
+        forwarding_proxies: listen.forwarding_proxies.clone(),
         socket: listen.socket.clone(),
         ..Listen::default()
     };
@@ -131,20 +134,25 @@ pub fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);
-    let trusted: BTreeSet<_> =
-        behind_balancers.flat_map(|listen| listen.trusted_proxies.iter().copied()).collect();
-    Listen {
+    let trusted: BTreeSet<_> = behind_balancers.flat_map(|listen| listen.trusted_proxies.clone()).collect();
+    let mut listen = Listen {
         port,
         protocol: Protocol::Http,
         proxy_protocol: if trusted.is_empty() { ProxyMode::Off } else { ProxyMode::Accept },
         trusted_proxies: trusted.into_iter().collect(),
         ..Listen::default()
-    }
+    };
+    fleet.port_tables.get(&port).into_iter().for_each(|table| listen.set_trust(table.trust.clone()));
+    listen
 }
 
 /// Returns the listeners of the prepared and serving apps on this TCP port of `node`. An app that is waiting for a
 /// certificate has not bound its ports yet.
-fn bound_listeners(fleet: &Fleet, node: NodeId, port: u16) -> impl Iterator<Item = (Desired, &Listen)> {
+fn bound_listeners(
+    fleet: &Fleet,
+    node: NodeId,
+    port: u16,
+) -> impl Iterator<Item = (Desired, Cow<'_, Listen>)> {
     let assignments = fleet.assignments.get(&node).into_iter().flatten();
     let bound = assignments.filter(move |(key, assignment)| {
         matches!(assignment.desired, Desired::Prepare | Desired::Serve)
@@ -155,7 +163,7 @@ fn bound_listeners(fleet: &Fleet, node: NodeId, port: u16) -> impl Iterator<Item
         let all = fleet.generations.get(key).into_iter().flat_map(|generation| &generation.spec.listen);
         all.zip(&assignment.ports)
             .filter(move |(listen, assigned)| **assigned == port && listen.protocol != Protocol::Udp)
-            .map(move |(listen, _)| (assignment.desired, listen))
+            .map(move |(listen, _)| (assignment.desired, fleet.effective_listener(&key.0, listen)))
     })
 }
 
@@ -164,9 +172,9 @@ fn bound_listeners(fleet: &Fleet, node: NodeId, port: u16) -> impl Iterator<Item
 /// balancer, types that use such a port are therefore tried last.
 pub(crate) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
     let mut kinds = settings.challenges.clone();
-    let trusts_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
+    let trusts_balancer = |listen: Cow<'_, Listen>| uses_acme(&listen) && !listen.trusted_proxies.is_empty();
     if !fleet.balancers.is_empty() || listeners(fleet).any(trusts_balancer) {
-        let is_forwarded = |port| listeners(fleet).any(|listen| listens_on_tcp_port(listen, port));
+        let is_forwarded = |port| listeners(fleet).any(|listen| listens_on_tcp_port(&listen, port));
         kinds.sort_by_cached_key(|kind| port_of(settings, *kind).is_some_and(|port| !is_forwarded(port)));
     }
     kinds
@@ -225,8 +233,9 @@ fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
         && desired::first_missing(fleet, spec).is_some()
 }
 
-fn listeners(fleet: &Fleet) -> impl Iterator<Item = &Listen> {
-    fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| &app.spec.listen)
+fn listeners(fleet: &Fleet) -> impl Iterator<Item = Cow<'_, Listen>> {
+    let specs = fleet.apps.values().filter(|app| !app.deleted).map(|app| &app.spec);
+    specs.flat_map(|spec| spec.listen.iter().map(|listen| fleet.effective_listener(&spec.name, listen)))
 }
 
 fn uses_acme(listen: &Listen) -> bool {

@@ -359,6 +359,7 @@ pub(crate) mod tests {
     pub(crate) fn add_app(fleet: &mut Fleet, text: &str) {
         let spec = Arc::new(parse(text, Format::Toml).unwrap().remove(0));
         let app = App {
+            port_trust: Default::default(),
             sync: None,
             targets: Default::default(),
             chosen: Default::default(),

@@ -154,8 +154,10 @@ pub struct Agent {
     to_prepare: compile::CompileQueue,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
     drain_mode: drain::DrainMode,
-    /// Apps whose connections the proxy drains, because other nodes serve them better or are taking over.
-    outranked: BTreeSet<AppName>,
+    /// Apps on ports that are out of the load balancers, as of the last tick.
+    unready: BTreeSet<AppName>,
+    /// Apps whose connections the proxy drains, because they are unready or other nodes are taking over.
+    shed: BTreeSet<AppName>,
     /// Whether failover pools may leave the fleet's choice.
     is_leaderless: bool,
     /// Apps that a rollout is moving off this node.
@@ -211,7 +213,8 @@ impl Agent {
                 to_serve: compile::CompileQueue::default(),
                 to_prepare: compile::CompileQueue::default(),
                 drain_mode: drain::DrainMode::default(),
-                outranked: BTreeSet::new(),
+                unready: BTreeSet::new(),
+                shed: BTreeSet::new(),
                 is_leaderless: false,
                 moving: BTreeSet::new(),
                 running,
@@ -312,9 +315,11 @@ impl Agent {
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
                     self.track_leader();
+                    self.unready = self.readiness.as_ref().map(|local| local.unready_apps()).unwrap_or_default();
                     let (now, stand_ins) = (Instant::now(), self.stand_ins.apps());
-                    let timed = self.awaited.timed(now).chain(self.standing.risen(now)).chain(stand_ins);
-                    self.dirty.extend(self.draining.iter().chain(timed).cloned());
+                    let timed = self.awaited.timed(now).chain(self.standing.due(now)).chain(stand_ins);
+                    let amended = self.amendments.keys().map(|(app, _)| app);
+                    self.dirty.extend(self.draining.iter().chain(timed).chain(amended).cloned());
                     self.abort_if_stalled();
                 }
                 () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
@@ -349,19 +354,23 @@ impl Agent {
     fn track_awaited(&mut self, previous: &Fleet, is_starting: bool) {
         let (fleet, now) = (self.applied_fleet.clone(), Instant::now());
         let running = self.running.borrow().clone();
-        let has_member_changed = fleet.members.get(&self.me) != previous.members.get(&self.me);
+        let affects_all = fleet.members.get(&self.me) != previous.members.get(&self.me)
+            || self
+                .pending
+                .iter()
+                .any(|app| awaited::opens_or_closes_shared_port([previous, &fleet], self.me, app));
         if is_given_up(&fleet, self.me) != is_given_up(previous, self.me) {
             let affected = self.stand_ins.apps().chain(self.awaited.unassigned()).chain(&self.draining);
             self.pending.extend(affected.cloned());
         }
-        let unchanged = has_member_changed.then(|| fleet.apps.keys()).into_iter().flatten();
+        let unchanged = affects_all.then(|| fleet.apps.keys()).into_iter().flatten();
         for app in self.pending.iter().chain(unchanged) {
             if awaited::needs_start(&fleet, self.me, &running, app) || self.awaited.contains(app) {
                 self.awaited.track(&fleet, self.me, app, is_starting, now);
             }
         }
         // An app that is awaited but unchanged has to pass through the batches too.
-        if has_member_changed || self.lag(previous) != self.lag(&fleet) {
+        if affects_all || self.lag(previous) != self.lag(&fleet) {
             self.pending.extend(fleet.apps.keys().filter(|app| self.awaited.contains(app)).cloned());
         }
         let released = self.update_deferred_ports();
@@ -409,7 +418,7 @@ impl Agent {
             let Some(key) = plan::key(&status) else { continue };
             let Ok(compiling) = self.compile(&fleet, key.clone()).await else { continue };
             // Its targets may have been edited since it was loaded. With an unknown spec, it is amended.
-            let unknown = plan::CompiledDigests { spec: [0; 32], proxy: status.digest };
+            let unknown = plan::CompiledDigests { spec: [0; 32], ports: 0, proxy: status.digest };
             let digests = compiling.await.result.ok().map(|(_, digests)| digests);
             self.records.get_or_default(key).runtime.compiled =
                 digests.map(|digests| if digests.proxy == status.digest { digests } else { unknown });

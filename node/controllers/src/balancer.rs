@@ -6,9 +6,9 @@
 //! quorum, so a partitioned leader changes nothing. A node can still lose leadership during a sync and then write
 //! outdated state. Each sync writes full states rather than differences, so the next sync corrects that.
 //!
-//! `readiness` decides whether a node should get traffic. `local` and `checks` report that to balancers that poll, which
-//! needs no leader. `desired` turns it into the state of the balancers that the fleet manages: `haproxy` and `nginx`
-//! push it, and `envoy` serves it to xDS subscribers. `sync` runs a sync, on the leader or on the node that can reach
+//! `readiness` decides whether a node should get a port's traffic, with the leader's `advice`. `local` and `checks` report
+//! that to balancers that poll. `desired` turns it into the state of the balancers that the fleet manages: `haproxy`
+//! pushes it, and `envoy` serves it to xDS subscribers. `sync` runs a sync, on the leader or on the node that can reach
 //! the balancer, and `leaderless` takes over while there is no leader. `leaving` orders stops and drains.
 
 use std::{
@@ -35,21 +35,21 @@ use crate::{
 };
 
 pub mod addresses;
-pub mod check_history;
+pub(crate) mod advice;
 pub mod checks;
+pub mod clients;
 pub mod convert;
 pub mod desired;
 pub(crate) mod envoy;
 pub mod export;
+pub mod groups;
 mod haproxy;
 pub mod hosts;
 pub mod leaderless;
 pub mod leaving;
 pub mod local;
 pub(crate) mod names;
-pub(crate) mod nginx;
 pub mod pollers;
-pub(crate) mod ranking;
 pub mod readiness;
 #[cfg(test)]
 mod simulation;
@@ -61,6 +61,7 @@ pub(crate) mod testing;
 pub mod validate;
 
 use desired::{Service, Services};
+use groups::Selection;
 pub use state::Balancers;
 use status::{Health, SyncOutcome};
 use sync::{Authority, SyncError};
@@ -74,6 +75,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// HAProxy handles commands within its event loop, so they are cheap.
+const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Timeout for an update of an external load balancer that the leader delegates to another node.
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
@@ -270,22 +273,25 @@ impl Repairs {
 
 impl BalancerSync {
     async fn run(mut self) {
-        let interval_floor = match &self.settings.kind {
-            // HAProxy handles commands within its event loop, so they are cheap.
-            BalancerKind::Haproxy(_) => Duration::from_millis(5),
-            // Each reload starts new workers, and the old ones stay until their last session ends.
-            BalancerKind::Nginx { .. } => Duration::from_secs(2),
+        match &self.settings.kind {
+            BalancerKind::Haproxy(_) => {}
             BalancerKind::Envoy { .. } => return self.watch_envoys().await,
+            BalancerKind::Nginx { .. } => {
+                self.state.statuses.update(&self.name, |status| {
+                    (status.health, status.problems) = (Health::Failing, vec![validate::NO_NGINX.to_owned()]);
+                });
+                return std::future::pending().await;
+            }
             BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {
                 self.state.statuses.update(&self.name, |status| status.health = Health::Polling);
                 return std::future::pending().await;
             }
-        };
-        let min_interval = self.settings.min_interval.max(interval_floor);
+        }
+        let min_interval = self.settings.min_interval.max(SYNC_INTERVAL_MIN);
         let mut backoff = BACKOFF_MIN;
         loop {
             let wanted = self.services.borrow_and_update().clone();
-            let services = wanted.for_apps(&self.settings.apps);
+            let services = wanted.select(&self.state.replica.fleet(), Selection::of(&self.settings));
             let started = Instant::now();
             let result = self.sync_once(&services).await;
             let pause = match &result {
@@ -310,9 +316,7 @@ impl BalancerSync {
             if matches!(&result, Ok(outcome) if outcome.changes > 0) {
                 metrics::record_balancer_delay(&self.name, wanted.changed_at);
             }
-            if matches!(self.settings.kind, BalancerKind::Haproxy(_))
-                && !matches!(result, Err(SyncError::Fenced(_)))
-            {
+            if !matches!(result, Err(SyncError::Fenced(_))) {
                 let accepting =
                     services.into_iter().filter(|service| service.proxy_protocol == ProxyMode::Accept);
                 let names = Arc::new(accepting.map(|service| service.name).collect());
@@ -334,7 +338,7 @@ impl BalancerSync {
         let mut envoys = self.state.xds_subscribers.changes();
         loop {
             let wanted = self.services.borrow_and_update().clone();
-            let services = wanted.for_apps(&self.settings.apps);
+            let services = wanted.select(&self.state.replica.fleet(), Selection::of(&self.settings));
             envoys.borrow_and_update();
             let observation = envoy::observe(
                 &self.settings,

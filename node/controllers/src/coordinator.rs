@@ -29,6 +29,7 @@ mod reservations;
 pub(crate) mod traffic_window;
 
 use crate::{
+    balancer::groups::Selection,
     cluster::{
         observed::{ObservedBalancer, ObservedState},
         reports::Reports,
@@ -71,6 +72,8 @@ const INLINE_PLAN_REPLICAS_MAX: usize = 1_000;
 /// Minimum interval between corrections of the offset between the monotonic cluster clock and the wall clock, so that
 /// an unstable clock cannot fill the Raft log.
 const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
+/// How many election timeouts may pass from the crash of a leader until there is a new one, also after split votes.
+const ELECTIONS_MAX: u32 = 5;
 
 /// The rollout coordinator's inputs, such as the Raft replica and the node reports, and the status that it publishes.
 pub struct CoordinatorContext {
@@ -80,6 +83,7 @@ pub struct CoordinatorContext {
     pub status: Arc<CoordinatorStatus>,
     /// How long a node may go without sending a status report to the leader before it counts as lost.
     pub lost_after: Duration,
+    pub election_max: Duration,
     pub rebalances: bool,
     /// The initial CA, keys and users of a cluster with mTLS. Set only on the node that creates the cluster.
     pub bootstrap_trust: Option<Trust>,
@@ -198,15 +202,27 @@ struct RebalanceInputs {
     /// Raft log index of the cluster state that the leader used when it checked whether to move apps between nodes to
     /// balance the load.
     index: u64,
-    live: BTreeSet<NodeId>,
-    lost: BTreeSet<NodeId>,
-    balanced: placement::BalancedNodes,
+    nodes: placement::LivenessSets,
+    /// The managed balancers whose state is known. Only they can confirm that clients reach an app at its new place.
+    balancers: Vec<String>,
 }
 
 impl RebalanceInputs {
+    fn new(fleet: &Fleet, observed: &ObservedState) -> Self {
+        let known = observed.balancers.iter().filter(|balancer| balancer.routes.is_some());
+        let balancers = known.map(|balancer| balancer.name.clone()).collect();
+        Self { index: fleet.index, nodes: placement::LivenessSets::of(fleet, observed), balancers }
+    }
+
     fn moves(&self, fleet: &Fleet) -> Vec<Transition> {
-        let Self { live, lost, balanced, .. } = self;
-        placement::rebalance(fleet, placement::LivenessSets { live, lost, balanced })
+        let balancers =
+            || self.balancers.iter().filter_map(|name| Some(Selection::of(fleet.balancers.get(name)?)));
+        let is_confirmed =
+            |app: &_, member: &_| balancers().any(|one| one.has_app(app) && one.has_labels(member));
+        match placement::rebalance(fleet, &self.nodes, is_confirmed) {
+            placement::Moves::Begin(moves) => moves,
+            placement::Moves::WaitFor(_) => Vec::new(),
+        }
     }
 }
 
@@ -254,6 +270,7 @@ impl Coordinator {
         let mut observed = context.reports.observed(self.since.elapsed());
         observed.balancers = context.balancers.borrow().clone();
         observed.lost_after = Some(context.lost_after);
+        observed.election_time = context.election_max * ELECTIONS_MAX;
         // The id of a member is the index of the log entry that has added it.
         let joined = fleet.members.keys().copied().filter(|node| node.0 > since);
         observed.newcomers = joined
@@ -378,10 +395,8 @@ impl Coordinator {
         }
         if self.rebalance_task.is_none() && self.rebalanced_at.elapsed() >= REBALANCE_INTERVAL {
             self.rebalanced_at = Instant::now();
-            let (live, lost) = (observed.live_members(fleet), observed.lost_members(fleet));
-            let balanced = placement::BalancedNodes::of(observed);
-            let inputs = RebalanceInputs { index: fleet.index, live, lost, balanced };
-            if self.last_balanced.as_ref() == Some(&inputs) {
+            let inputs = RebalanceInputs::new(fleet, observed);
+            if inputs.balancers.is_empty() || self.last_balanced.as_ref() == Some(&inputs) {
                 return Vec::new();
             }
             if fleet.apps.len() <= INLINE_REBALANCE_APPS_MAX {
@@ -460,6 +475,7 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::Note { .. }
         | Transition::ChoosePorts { .. }
         | Transition::AdvanceDrain { .. }
+        | Transition::FailDrain { .. }
         | Transition::RecordPresence { .. }
         | Transition::ChooseTarget { .. }
         | Transition::Scale { .. } => true,
@@ -501,6 +517,7 @@ fn log(transition: &Transition) {
         }
         Transition::Replace { app, generation } => info!(%app, %generation, "rollout superseded"),
         Transition::AdvanceDrain { node, phase, why } => info!(%node, %phase, %why, "drain phase changed"),
+        Transition::FailDrain { node, why } => warn!(%node, %why, "drain failed"),
         Transition::RecordPresence { node, presence: Presence::Down, why } => {
             warn!(%node, %why, "node is down")
         }

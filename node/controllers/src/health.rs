@@ -27,6 +27,7 @@ mod certificates;
 mod failover;
 mod instance;
 mod node;
+mod ports;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -93,6 +94,7 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
         None => vec![no_leader(input)],
     };
     problems.extend(node::panic_problems(fleet, observed));
+    problems.extend(node::stuck_drains(input));
     problems.extend(node::inexact_limits(input));
     problems.extend(
         observed.filter(|_| input.shows_files).into_iter().flat_map(|all| node::fault_problems(fleet, all)),

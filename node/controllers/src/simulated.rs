@@ -242,6 +242,7 @@ impl Member {
         self.tasks.spawn(watchdog::run(replica.clone()));
         let balancers = watch::Sender::default();
         let context = CoordinatorContext {
+            election_max: Duration::from_secs(3),
             replica: replica.clone(),
             reports: self.reports.clone(),
             balancers: balancers.subscribe(),
@@ -378,7 +379,7 @@ impl Member {
             stopping: false,
             disk: if self.replica.is_hung() { DiskStatus::hung() } else { DiskStatus::default() },
             rotation: Rotation {
-                is_polled: self.fleet().members.get(&self.replica.me()).is_some_and(|me| me.wants_traffic()),
+                may_be_up: self.fleet().members.get(&self.replica.me()).is_some_and(|me| me.wants_traffic()),
                 ..Rotation::default()
             },
             extensions: Arc::default(),

@@ -55,7 +55,6 @@ pub struct ConfigFile {
     pub admin: AdminSection,
     pub join: JoinSection,
     pub traffic: TrafficSection,
-    pub nginx: Option<NginxSection>,
     pub certificates: CertificatesSection,
     pub ports: PortsSection,
     pub limits: LimitsSection,
@@ -143,18 +142,6 @@ pub struct CertificatesSection {
     /// Program that adds and removes the DNS records for ACME `dns-01` challenges. The leader runs it as `PROGRAM
     /// set|unset NAME VALUE`.
     pub dns_command: Option<PathBuf>,
-}
-
-/// `[nginx]`: a local nginx that can be registered with `flotilla balancer add nginx`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct NginxSection {
-    pub program: Option<PathBuf>,
-    /// Path of nginx's main configuration file, whose `stream` block includes the upstreams file that the node writes.
-    pub config: Option<PathBuf>,
-    /// Path of the nginx include file to which this node writes the upstreams.
-    pub upstreams: Option<PathBuf>,
-    pub pid: Option<PathBuf>,
 }
 
 /// The `[ports]` section of the node config: which ports may be allocated to apps, and which ports apps must not use.
@@ -307,7 +294,6 @@ pub struct Config {
     /// the address that it advertises to other nodes ([`Config::cluster_advertise`]). If the latter is a host name, the
     /// derived address can change when the name is resolved again.
     pub is_traffic_advertise_derived: bool,
-    pub nginx: Option<NginxConfig>,
     pub drain: Duration,
     pub balancer_delay: Duration,
     pub port_pool: (u16, u16),
@@ -442,12 +428,6 @@ impl ConfigFile {
             traffic_address: self.traffic.address,
             traffic_advertise,
             is_traffic_advertise_derived: configured.is_none(),
-            nginx: self.nginx.map(|nginx| NginxConfig {
-                program: nginx.program.unwrap_or_else(|| PathBuf::from("/usr/sbin/nginx")),
-                config: nginx.config.unwrap_or_else(|| PathBuf::from("/etc/nginx/nginx.conf")),
-                upstreams: nginx.upstreams.unwrap_or_else(|| PathBuf::from("/etc/nginx/flotilla.conf")),
-                pid: nginx.pid.unwrap_or_else(|| PathBuf::from("/run/nginx.pid")),
-            }),
             drain: self.traffic.drain.unwrap_or(Duration::from_secs(30)),
             balancer_delay: self.traffic.balancer_delay.unwrap_or(Duration::from_secs(5)),
             port_pool: problems.value_or(port_pool, (20_000, 29_999)),
@@ -742,19 +722,6 @@ mod bytes {
         }
         from.deserialize_any(SizeVisitor(PhantomData))
     }
-}
-
-/// The `[nginx]` section of node.toml: an nginx on the node's host. It is local configuration, so that the programs a
-/// node runs and the files it writes cannot be set over the network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NginxConfig {
-    pub program: PathBuf,
-    /// Path of nginx's main configuration file, whose `stream` block includes the upstreams file that the node writes.
-    pub config: PathBuf,
-    /// Path of the nginx include file to which the node writes the upstreams.
-    pub upstreams: PathBuf,
-    /// Path of nginx's PID file.
-    pub pid: PathBuf,
 }
 
 #[cfg(test)]

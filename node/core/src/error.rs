@@ -39,6 +39,9 @@ pub enum ApiError {
     InvalidSpec(String),
     #[error("{0}")]
     InvalidBalancer(String),
+    /// A load balancer would send clients to the wrong nodes, or hide their addresses.
+    #[error("{0}")]
+    UnsafeBalancer(String),
     #[error("{0}")]
     Malformed(#[from] MalformedMessage),
     #[error(transparent)]
@@ -118,6 +121,7 @@ impl ApiError {
             Self::LastTarget { .. } => (Code::FailedPrecondition, "E0312"),
             Self::InvalidSpec(_) => (Code::InvalidArgument, "E0100"),
             Self::InvalidBalancer(_) => (Code::InvalidArgument, "E0322"),
+            Self::UnsafeBalancer(_) => (Code::FailedPrecondition, "E0324"),
             Self::Malformed(_) => (Code::InvalidArgument, "E0505"),
             Self::TooNew(_) => (Code::FailedPrecondition, "E0310"),
             Self::TooOld(_) => (Code::FailedPrecondition, "E0606"),
@@ -186,6 +190,7 @@ impl ApiError {
             }
             Self::InvalidSpec(_) => "check the file with `flotilla app validate -f FILE`",
             Self::InvalidBalancer(_) => "see `flotilla balancer add --help`",
+            Self::UnsafeBalancer(_) => "see `flotilla balancer export --help`",
             Self::Malformed(_) => "use a `flotilla` of the same version as the nodes",
             Self::TooNew(TooNew::NotFinalized { .. }) => {
                 "to give up the way back, run `flotilla cluster finalize`"

@@ -16,9 +16,9 @@ pub fn check_report(report: &v1::NodeReport) -> Result<(), ApiError> {
     checks.map(drop).ok_or_else(|| too_old("the reporting node runs 0.4 or older"))
 }
 
-/// Fails if `reply` is from a leader that is too old. Only 0.5 and later rank the nodes.
+/// Fails if `reply` is from a leader that is too old. Only 0.5 and later give advice on readiness.
 pub fn check_report_reply(reply: &v1::ReportReply) -> Result<(), ApiError> {
-    reply.outranked.as_ref().map(drop).ok_or_else(|| too_old("the leader runs 0.4 or older"))
+    reply.advice.as_ref().map(drop).ok_or_else(|| too_old("the leader runs 0.4 or older"))
 }
 
 fn too_old(what: &str) -> ApiError {

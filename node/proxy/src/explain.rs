@@ -185,7 +185,7 @@ fn simulate(config: &AppSettings, request: &Request) -> Result<Explanation, Expl
     client_info.tls = is_secure.then_some(TlsVersion::V13);
     client_info.apply_forwarded_headers(
         &head,
-        request.client.and(Some(&Networks::new(port.listen.forwarding_proxies()))),
+        request.client.and(Some(&Networks::new(port.listen.forwarders()))),
         rules.client_ip_header,
     );
     let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(config, port)).collect();

@@ -177,6 +177,10 @@ pub(crate) async fn serve_with_preamble(
     mut admitted: AdmittedConnection,
 ) {
     let Preamble { timer, buffered, .. } = &preamble;
+    if preamble.client.may_send_header && relay::is_proxy_header(buffered) {
+        reset_on_close(client.tcp());
+        return admitted.set_close_reason(CloseReason::ClientReset);
+    }
     let Some(config) = hold::admit(&worker, config, selection, timer, client.tcp(), &mut admitted).await
     else {
         return;
@@ -219,7 +223,12 @@ pub(crate) async fn serve_with_preamble(
     };
     let header_len = (to_upstream.len() - buffered.len()) as u64;
     let prefixes = [to_upstream, Bytes::new()];
-    let result = relay::copy_streams(&worker, timer, client, upstream, idle, &metrics, prefixes).await;
+    let result = if preamble.client.may_send_header && buffered.is_empty() {
+        let opening = relay::Opening { prefixes, rejects_proxy_header: true };
+        Box::pin(relay::relay(&worker, timer, client, upstream, idle, &metrics, opening)).await
+    } else {
+        relay::copy_streams(&worker, timer, client, upstream, idle, &metrics, prefixes).await
+    };
     result.report(&worker, session.success, &session.view, &in_flight);
     admitted.set_close_reason(result.reason);
     if let Some(record) = record {

@@ -149,6 +149,7 @@ impl SharedSettings<'_> {
             tls: _,
             proxy_protocol,
             trusted_proxies,
+            forwarding_proxies,
             hosts: _,
             pool: _,
             answers: _,
@@ -163,7 +164,7 @@ impl SharedSettings<'_> {
             has_tls: port.tls.is_some(),
             proxy_protocol: *proxy_protocol,
             trusted_proxies,
-            forwarding_proxies: port.listen.forwarding_proxies(),
+            forwarding_proxies,
             socket,
         }
     }
@@ -185,10 +186,10 @@ impl SharedSettings<'_> {
         if self.socket != other.socket {
             return Some("their `socket` options differ");
         }
-        if self.proxy_protocol != other.proxy_protocol || self.trusted_proxies != other.trusted_proxies {
-            return Some("they differ in `proxy_protocol` or `trusted_proxies`");
-        }
-        (self.forwarding_proxies != other.forwarding_proxies).then_some(Listen::PROXY_HEADER_MISMATCH)
+        let is_same = self.proxy_protocol == other.proxy_protocol
+            && self.trusted_proxies == other.trusted_proxies
+            && self.forwarding_proxies == other.forwarding_proxies;
+        (!is_same).then_some(flotilla_spec::TRUST_MISMATCH)
     }
 }
 

@@ -63,8 +63,8 @@ pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};
 pub use parse::{FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_with_uploads};
 pub use port_sharing::{
-    ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, covers, handed_over, is_claim_prefix, port_claims,
-    settings_mismatch, split_claim,
+    ANY_HOST, HTTP3_TAKES_UDP, TRUST_MISMATCH, are_disjoint, claims, conflict, covers, handed_over,
+    is_claim_prefix, port_claims, settings_mismatch, split_claim,
 };
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
@@ -73,6 +73,6 @@ pub use route_order::Bypass;
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
 pub use units::{parse_duration, parse_size};
-pub use validate::{Violation, open_guards, validate};
+pub use validate::{Violation, open_guards, validate, validate_trust};
 pub use warnings::warnings;
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};

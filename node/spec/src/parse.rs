@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::{
     ANY_HOST, Acme, AppSpec, BundleId, Diagnostic, Format, HTTP3_TAKES_UDP, Listen, MODULE_BYTES_MAX,
-    ModuleDigest, Protocol, Upload, Violation, Wasm, check_module, claims,
+    ModuleDigest, Port, PortTrusts, Protocol, Upload, Violation, Wasm, check_module, claims,
     decode::{DecodeError, decode},
     diagnostic::{
         DUPLICATE, Finding, MISSING, SYNTAX, TOO_LARGE, WRONG_VALUE, WRONG_VERSION, to_diagnostics,
@@ -20,7 +20,7 @@ use crate::{
     inherit, migration, normalize,
     port_sharing::are_disjoint,
     secret, settings_mismatch, suggestions,
-    validate::{error_page::MAX_PAGE_BYTES, validate},
+    validate::{error_page::MAX_PAGE_BYTES, validate, validate_trust},
 };
 
 mod written;
@@ -35,13 +35,15 @@ pub struct Source<'a> {
     pub format: Format,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     #[serde(default, rename = "version")]
     _version: u32,
     #[serde(default)]
     acme: Option<Acme>,
+    #[serde(default)]
+    port: Vec<Port>,
     #[serde(default, alias = "Apps")]
     app: Vec<AppSpec>,
 }
@@ -64,8 +66,37 @@ pub struct Specs {
     pub apps: Vec<AppSpec>,
     /// The cluster-wide ACME settings; `None` if no spec file has an `[acme]` table.
     pub acme: Option<Acme>,
+    /// The `[[port]]` tables. Empty settings remove those of their port.
+    pub ports: PortTrusts,
     /// The WebAssembly filter modules that were read from files.
     pub modules: Modules,
+}
+
+impl Specs {
+    /// Whether the files have a table that applies to the whole region.
+    pub fn has_settings(&self) -> bool {
+        self.acme.is_some() || !self.ports.is_empty()
+    }
+
+    /// Returns the apps with the settings of their ports, as a fleet without other apps would run them.
+    pub fn resolved_apps(&self) -> Vec<AppSpec> {
+        let listeners =
+            self.apps.iter().flat_map(|app| &app.listen).filter(|listen| listen.has_fixed_tcp_port());
+        let mut ports = PortTrusts::new();
+        for (port, trust) in
+            self.ports.clone().into_iter().chain(listeners.map(|one| (one.port, one.trust())))
+        {
+            if !trust.is_empty() {
+                ports.entry(port).or_insert(trust);
+            }
+        }
+        let mut apps = self.apps.clone();
+        for listen in apps.iter_mut().flat_map(|app| &mut app.listen).filter(|one| one.takes_port_settings())
+        {
+            listen.set_trust(ports.get(&listen.port).cloned().unwrap_or_default());
+        }
+        apps
+    }
 }
 
 /// The contents of a file, or the reason why it could not be read.
@@ -100,7 +131,7 @@ pub fn parse_with_uploads(
     let mut documents = Vec::with_capacity(sources.len());
     let mut apps = Vec::new();
     let mut acme: Option<Acme> = None;
-    let mut modules = Modules::new();
+    let (mut modules, mut ports) = (Modules::new(), PortTrusts::new());
     // The origin of each app: the index of its source, and its index within that source.
     let mut origins = Vec::new();
     for (number, source) in sources.iter().enumerate() {
@@ -109,8 +140,8 @@ pub fn parse_with_uploads(
             Ok((document, found))
         });
         match read {
-            Ok((document, (mut found, region_acme))) => {
-                if found.is_empty() && region_acme.is_none() {
+            Ok((document, File { app: mut found, acme: region_acme, port: tables, .. })) => {
+                if found.is_empty() && region_acme.is_none() && tables.is_empty() {
                     findings[number].push(Finding::violation(0..0, no_app()));
                 }
                 for (index, app) in found.iter_mut().enumerate() {
@@ -127,6 +158,13 @@ pub fn parse_with_uploads(
                 if let Some(found) = region_acme {
                     findings[number].extend(validate_acme(&document, &found, acme.as_ref()));
                     acme = Some(found);
+                }
+                for (index, table) in tables.iter().enumerate() {
+                    let Err((field, message)) = table.add_to(&mut ports) else { continue };
+                    let path = format!("port[{index}].{field}");
+                    let (span, violation) =
+                        (document.locate(&path), Violation { path, code: WRONG_VALUE, message, help: None });
+                    findings[number].push(Finding::violation(span, violation));
                 }
                 origins.extend((0..found.len()).map(|index| (number, index)));
                 apps.extend(found);
@@ -157,6 +195,9 @@ pub fn parse_with_uploads(
         if let Some(source) = source.filter(|_| violations.is_empty()) {
             violations = written::violations(spec, source);
         }
+        if violations.is_empty() {
+            violations = check_against_tables(spec, &ports);
+        }
         for violation in violations {
             let (number, span) = span_of(app, &violation.path);
             findings[number].push(Finding::violation(span, violation));
@@ -177,7 +218,7 @@ pub fn parse_with_uploads(
         }
     }
     if findings.iter().all(Vec::is_empty) {
-        return Ok(Specs { apps, acme, modules });
+        return Ok(Specs { apps, acme, ports, modules });
     }
     Err(sources
         .iter()
@@ -191,7 +232,7 @@ pub fn parse_with_uploads(
 /// Decodes a text with one app, without validating it.
 pub(crate) fn decode_one(text: &str, format: Format) -> Result<AppSpec, String> {
     let decoded = document(&Source { name: "", text, format }).and_then(|mut it| decode_apps(text, &mut it));
-    match decoded.map(|(apps, _)| <[AppSpec; 1]>::try_from(apps)) {
+    match decoded.map(|file| <[AppSpec; 1]>::try_from(file.app)) {
         Ok(Ok([app])) => Ok(app),
         Ok(Err(apps)) => Err(format!("expected one app, found {}", apps.len())),
         Err(findings) => Err(findings.into_iter().next().map(|first| first.message).unwrap_or_default()),
@@ -302,7 +343,25 @@ fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<F
     acme.find_error().map(|(field, message, help)| violation(field, message, help))
 }
 
-fn decode_apps(text: &str, document: &mut Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
+/// The fleet checks an app that has ports without a table in these files.
+fn check_against_tables(spec: &AppSpec, ports: &PortTrusts) -> Vec<Violation> {
+    let mismatch = |(index, listen): (usize, &Listen)| {
+        let message = listen.mismatch_with(ports.get(&listen.port)?)?;
+        Some(Violation { path: format!("listen[{index}].port"), code: WRONG_VALUE, message, help: None })
+    };
+    let mut violations = Vec::from_iter(spec.listen.iter().enumerate().filter_map(mismatch));
+    let table = |port| ports.get(&port).filter(|trust| !trust.is_empty());
+    if !ports.is_empty()
+        && spec.listen.iter().all(|one| !one.takes_port_settings() || table(one.port).is_some())
+    {
+        let mut resolved = spec.clone();
+        resolved.set_port_trust(table);
+        violations.extend(validate_trust(&resolved));
+    }
+    violations
+}
+
+fn decode_apps(text: &str, document: &mut Node) -> Result<File, Vec<Finding>> {
     for app in app_tables(document) {
         if let Some(finding) = written::empty_allow_list(app) {
             return Err(vec![finding]);
@@ -316,23 +375,23 @@ fn decode_apps(text: &str, document: &mut Node) -> Result<(Vec<AppSpec>, Option<
     let to_findings = |errors: Vec<DecodeError>| -> Vec<Finding> {
         errors.into_iter().map(|error| Finding::decode_error(text, error)).collect()
     };
-    let apps = match Shape::detect(document) {
-        Shape::File => decode(document).map(|File { app, acme, .. }| (app, acme)),
-        Shape::List => decode(document).map(|apps| (apps, None)),
+    let file = match Shape::detect(document) {
+        Shape::File => decode(document),
+        Shape::List => decode(document).map(|app| File { app, ..File::default() }),
         Shape::App => {
             // The version was already checked, and is not a field of an app.
             if let Some(version) = document.get("version") {
                 version.is_skipped.set(true);
             }
-            decode(document).map(|app| (vec![app], None))
+            decode(document).map(|app| File { app: vec![app], ..File::default() })
         }
     };
-    let (mut apps, acme): (Vec<AppSpec>, Option<Acme>) = apps.map_err(to_findings)?;
-    for (app, source) in apps.iter_mut().zip(app_tables(document)) {
+    let mut file = file.map_err(to_findings)?;
+    for (app, source) in file.app.iter_mut().zip(app_tables(document)) {
         written::apply_listener_defaults(app, source);
         normalize::normalize_spec(app);
     }
-    Ok((apps, acme))
+    Ok(file)
 }
 
 /// Returns the parsed settings table of the app at position `index` in a spec file.
@@ -441,6 +500,10 @@ fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
                 .or_insert_with(|| PortClaims { first: index, settings: listen, owners: HashMap::new() });
             // A mismatch within one app is an error of that app, which `validate` reports.
             let mismatch = settings_mismatch(settings, listen).filter(|_| *first != index);
+            // Later listeners are compared with one that declares the settings of the port.
+            if mismatch.is_none() && settings.takes_port_settings() && !listen.takes_port_settings() {
+                (*first, *settings) = (index, listen);
+            }
             let taken = claims(app, listen).into_iter().find_map(|host| {
                 let owner = *owners.entry(host.clone()).or_insert(index);
                 (owner != index).then_some((host, owner))

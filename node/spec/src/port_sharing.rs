@@ -116,6 +116,8 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     (one.tls.is_some() != other.tls.is_some()).then_some("one terminates TLS and the other does not")
 }
 
+pub const TRUST_MISMATCH: &str = "they differ in `proxy_protocol` or `trusted_proxies`";
+
 /// Returns the reason why the listener settings of two apps prevent them from sharing a port, regardless of their host
 /// names; `None` if they can share it.
 pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
@@ -125,16 +127,13 @@ pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     if one.socket != other.socket {
         return Some("their `socket` options differ");
     }
-    let is_same = one.proxy_protocol == other.proxy_protocol && one.trusted_proxies == other.trusted_proxies;
-    if !is_same {
-        return Some("they differ in `proxy_protocol` or `trusted_proxies`");
-    }
-    (one.forwarding_proxies() != other.forwarding_proxies()).then_some(Listen::PROXY_HEADER_MISMATCH)
+    let is_silent = one.takes_port_settings() || other.takes_port_settings();
+    (!is_silent && one.trust() != other.trust()).then_some(TRUST_MISMATCH)
 }
 
 /// Whether no node can satisfy the placement rules of both apps: they have no region in common, or require different
 /// values for a node label.
-pub(crate) fn are_disjoint(one: &Placement, other: &Placement) -> bool {
+pub fn are_disjoint(one: &Placement, other: &Placement) -> bool {
     let is_anywhere = one.regions.is_empty() || other.regions.is_empty();
     let share_region = is_anywhere || one.regions.iter().any(|region| other.regions.contains(region));
     let differs = |(label, value)| other.require.get(label).is_some_and(|wanted| wanted != value);
@@ -192,7 +191,7 @@ mod tests {
             app(&format!("listen = [{listen}]\ntargets = ['a:1']")).listen.remove(0)
         };
         assert_eq!(settings_mismatch(&listen("x-real-ip"), &listen("x-client")), None);
-        assert!(settings_mismatch(&listen("x-real-ip"), &listen("proxy_protocol")).is_some());
+        assert_eq!(settings_mismatch(&listen("x-real-ip"), &listen("proxy_protocol")), None);
     }
 
     #[test]

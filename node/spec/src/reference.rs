@@ -15,7 +15,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        Acme, AppSpec, Format,
+        Acme, AppSpec, Format, Port,
         decode::{DecodeError, decode},
         diagnostic::{MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
         document::Node,
@@ -26,6 +26,7 @@ mod tests {
     #[serde(deny_unknown_fields)]
     struct File {
         app: Vec<AppSpec>,
+        port: Vec<Port>,
         acme: Acme,
     }
 

@@ -161,6 +161,17 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     findings.into()
 }
 
+/// Returns the errors that depend on the settings of the ports, which the listeners of `spec` must have. [`validate`]
+/// leaves them out for a listener that says nothing about its port.
+pub fn validate_trust(spec: &AppSpec) -> Vec<Violation> {
+    let mut findings = Findings::default();
+    for (index, listener) in spec.listen.iter().enumerate() {
+        listen::validate_trust(&format!("listen[{index}]"), listener, &mut findings);
+    }
+    no_effect::validate_schemes(spec, &mut findings);
+    findings.into()
+}
+
 /// Validates the upstream targets and pools of an app spec, and returns the total number of targets.
 fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     let AppSpec { listen, targets, pool, route, .. } = spec;

@@ -102,7 +102,7 @@ async fn readyz(
         Some(Health::Ready) if verdict.reason.is_empty() => (StatusCode::OK, "ready\n".to_owned()),
         Some(Health::Ready) => (
             StatusCode::OK,
-            format!("ready, because no other node is known to do better: {}\n", verdict.reason),
+            format!("ready, because other nodes cannot take its clients: {}\n", verdict.reason),
         ),
         Some(Health::Drain) if drain_is_ok => (StatusCode::OK, "ready\n".to_owned()),
         Some(Health::Challenge) => {
@@ -134,14 +134,13 @@ fn details(shared: &NodeContext, serving: &ServingState) -> String {
     lines.extend(running.unserved.iter().map(|(app, reason)| format!("app {app}: not serving: {reason}\n")));
     let apps: std::collections::BTreeSet<_> = running.generations.keys().map(|(app, _)| app).collect();
     for app in apps {
-        let summary = match serving.readiness.evaluate(&Subject::App(app.clone())).health {
+        let summary = match serving.readiness.health_of(app) {
             None => continue,
             Some(Health::Drain | Health::Closing) => "draining",
             Some(Health::Starting) => "starting",
             Some(Health::Challenge) => "waiting for a certificate",
-            Some(_) if running.impaired.down.contains(app) => "has no available target",
-            Some(_) if running.impaired.outdated.contains(app) => "serves an outdated version",
-            Some(Health::Outdated | Health::Down) => "lacks targets or changes that other nodes have",
+            Some(Health::Down) => "has no available target",
+            Some(Health::Outdated) => "serves an outdated version",
             Some(Health::Ready) => "ready",
         };
         lines.push(format!("app {app}: {summary}\n"));

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     agent::last_known_good::ServingState,
     api::{auth::AuditQueue, fleet_health::CertificateCache},
-    balancer::{Balancers, check_history::SharedChecks},
+    balancer::Balancers,
     certificates::domains::{Progress, default_apps::DefaultApps, on_demand::OnDemand},
     cluster::{
         duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports,
@@ -53,7 +53,6 @@ pub(crate) struct Components {
     pub(crate) dashboard_tokens: Arc<DashboardTokens>,
     pub(crate) secrets: Arc<DecryptedSecrets>,
     pub(crate) ticket_keys: Arc<SharedTicketKeys>,
-    pub(crate) checks: Arc<SharedChecks>,
     pub(crate) membership: MembershipHandle,
     pub(crate) limits: Arc<FleetLimits>,
     /// The node's control plane; `None` until the node belongs to a cluster.

@@ -58,8 +58,13 @@ pub(crate) fn compute(
     let waiting = current_waits(control).unwrap_or_default();
     // Members of a team have no access to balancers.
     let balancers = fleet.balancers.keys().filter(|_| observed.is_some() && visibility.team().is_none());
-    let balancers: Vec<_> =
-        balancers.filter_map(|name| balancer_error(name, &control.balancers.statuses.get(name)?)).collect();
+    let balancers: Vec<_> = balancers
+        .filter_map(|name| {
+            let unfit = crate::balancer::validate::check_fit(&fleet, &fleet.balancers[name]).err();
+            let unfit = unfit.map(|reason| BalancerError { name: name.clone(), reason });
+            unfit.or_else(|| balancer_error(name, &control.balancers.statuses.get(name)?))
+        })
+        .collect();
     let leader = replica.leader_status();
     health::evaluate(&HealthInput {
         fleet: &fleet,

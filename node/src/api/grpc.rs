@@ -50,6 +50,8 @@ pub(crate) mod node_lookup;
 mod nodes;
 mod oidc;
 mod peers;
+mod ports;
+mod rebalance;
 mod recover;
 mod restore;
 mod restrictions;

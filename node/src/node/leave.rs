@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout},
+};
 use tracing::{info, warn};
 
 use super::systemd;
@@ -32,34 +35,44 @@ pub(super) async fn wait_for_replacements(shared: &NodeContext) {
     let is_alone = shared
         .fleet()
         .is_none_or(|fleet| fleet.members.values().filter(|one| one.wants_traffic()).count() < 2);
-    let extra = match has_managed_balancer(shared) || shared.checks.is_checked() {
-        _ if is_alone => return,
-        true => half,
-        false if shared.proxy.sessions_started() > 0 => half.min(REPLY_TIMEOUT),
-        false => return,
-    };
-    let limit = shared.config.balancer_delay.saturating_add(extra);
+    if is_alone || shared.proxy.apps().is_empty() {
+        return;
+    }
+    let delay = shared.config.balancer_delay;
+    let limit = delay.saturating_add(half);
     let mut blockers = balancers.stop_blockers.subscribe();
     balancers.local.wants_to_stop.cancel();
     let mut reason = "no leader has responded".to_owned();
-    let released = async {
-        while let Ok(()) = blockers.changed().await {
-            let current = blockers.borrow_and_update().as_ref().map(|blockers| blockers.join("; "));
-            match current {
-                Some(current) if current.is_empty() => return,
-                Some(current) if current != reason => {
-                    reason = current;
-                    info!(reason, timeout = ?limit, "staying in the balancers until other nodes are up in them");
-                    systemd::set_status(&format!("stopping, but {reason}"));
-                }
-                Some(_) | None => {}
+    let is_released = async {
+        // Without a leader, a node that has just started gets its time to rise.
+        while let Ok(Some(current)) =
+            timeout(delay.max(REPLY_TIMEOUT.min(half)), next_decision(&mut blockers)).await
+        {
+            if current.is_empty() {
+                return true;
+            }
+            if current != reason {
+                reason = current;
+                info!(reason, timeout = ?limit, "staying in the balancers until other nodes are up in them");
+                systemd::set_status(&format!("stopping, but {reason}"));
             }
         }
+        false
     };
-    if timeout(limit, released).await.is_err() {
+    if timeout(limit, is_released).await != Ok(true) {
         warn!(reason, timeout = ?limit, "timed out waiting for other nodes to be up in the balancers");
     }
     systemd::set_status("stopping");
+}
+
+/// Waits for the leader's next reply, and returns why the node should stay.
+async fn next_decision(blockers: &mut watch::Receiver<Option<Vec<String>>>) -> Option<String> {
+    loop {
+        blockers.changed().await.ok()?;
+        if let Some(blockers) = &*blockers.borrow_and_update() {
+            return Some(blockers.join("; "));
+        }
+    }
 }
 
 /// Keeps the ports open for `balancer_delay` after `left_at`, since when the node fails its checks, and until the

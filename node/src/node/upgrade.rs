@@ -43,7 +43,6 @@ use super::Node;
 use crate::{
     agent::recheck,
     api::context::NodeContext,
-    balancer::check_history::SavedChecks,
     cluster::{
         observed::{Readiness, RunningState},
         ticket_keys::KeySet,
@@ -342,10 +341,8 @@ impl Node {
         let result = match closed.and_then(|()| Ok(self.shared.proxy.hand_off_sockets()?)) {
             Ok(apps) => {
                 let (served, ticket_keys) = (served.clone(), self.shared.ticket_keys.export());
-                let checks = self.shared.checks.save();
                 let auth = self.shared.proxy.export_auth_state();
-                let handoff =
-                    move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, checks, &auth);
+                let handoff = move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, &auth);
                 tokio::task::spawn_blocking(handoff).await.context("failed to wait for the new process")?
             }
             Err(err) => Err(new_process.abort(&format!("{err:#}"))),
@@ -453,7 +450,6 @@ impl NewProcess {
         apps: Vec<InheritedPort>,
         own: Vec<(std::net::SocketAddr, OwnedFd)>,
         ticket_keys: KeySet,
-        checks: SavedChecks,
         auth: &[u8],
     ) -> Result<Self, String> {
         let node = served.map_or(0, |served| served.identity.node.0);
@@ -465,7 +461,6 @@ impl NewProcess {
             apps: apps.iter().map(|port| (port.address, port.port, port.sockets.len())).collect(),
             own: own.iter().map(|(address, _)| *address).collect(),
             ticket_keys,
-            checks: Some(checks),
             auth_bytes: auth.len(),
         };
         let sockets: Vec<OwnedFd> = apps

@@ -165,6 +165,7 @@ impl From<&Change> for wire::Change {
                 balancer: Some(write_balancer(name, balancer)),
                 replace: *replace,
             }),
+            Change::SetPorts { ports } => Self::SetPorts(write_json(ports)),
             Change::RemoveBalancer { name } => Self::RemoveBalancer(name.clone()),
             Change::Domain(change) => Self::Acme(write_json(&wire::Acme::Domain(change.clone()))),
             Change::Issuance(change) => Self::Acme(write_json(&match change.clone() {
@@ -295,6 +296,7 @@ impl TryFrom<wire::Change> for Change {
                 let (name, balancer) = read_balancer(required(put.balancer, "missing balancer")?)?;
                 Self::PutBalancer { name, balancer, replace: put.replace }
             }
+            wire::Change::SetPorts(json) => Self::SetPorts { ports: read_json(&json)? },
             wire::Change::RemoveBalancer(name) => Self::RemoveBalancer { name },
             wire::Change::Acme(json) => match read_json(&json)? {
                 wire::Acme::Domain(change) => Self::Domain(change),
@@ -351,6 +353,7 @@ impl From<&RestoreApp> for wire::RestoreApp {
             past,
             sync: app.sync.map(fleet::write_sync),
             chosen: app.chosen.iter().map(fleet::write_chosen).collect(),
+            port_trust: (!app.port_trust.is_empty()).then(|| write_json(&app.port_trust)),
         }
     }
 }
@@ -366,6 +369,7 @@ impl TryFrom<wire::RestoreApp> for RestoreApp {
             past: past.collect::<Result<_, _>>()?,
             sync: app.sync.map(fleet::read_sync),
             chosen: app.chosen.into_iter().map(fleet::read_chosen).collect(),
+            port_trust: app.port_trust.map(|json| read_json(&json)).transpose()?.unwrap_or_default(),
         })
     }
 }

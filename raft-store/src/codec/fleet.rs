@@ -48,6 +48,9 @@ pub(crate) mod wire {
         pub(crate) port_reservations: Vec<restore::Reservation>,
         #[prost(message, repeated, tag = "62")]
         pub(crate) deferred_balancers: Vec<restore::DeferredBalancer>,
+        /// The `[[port]]` tables, as JSON; absent if there are none.
+        #[prost(bytes = "vec", optional, tag = "63")]
+        pub(crate) port_tables: Option<Vec<u8>>,
         /// The cluster's security state (CAs, keys and users), as JSON; absent in a cluster without mTLS.
         #[prost(bytes = "vec", optional, tag = "40")]
         pub(crate) trust: Option<Vec<u8>>,
@@ -187,6 +190,9 @@ pub(crate) mod wire {
         pub(crate) targets: Vec<TargetSetting>,
         #[prost(message, repeated, tag = "10")]
         pub(crate) chosen: Vec<ChosenTarget>,
+        /// JSON.
+        #[prost(bytes = "vec", optional, tag = "11")]
+        pub(crate) port_trust: Option<Vec<u8>>,
         #[prost(message, optional, tag = "9")]
         pub(crate) sync: Option<SyncState>,
     }
@@ -462,6 +468,7 @@ impl From<&Fleet> for wire::Fleet {
             deferred_balancers: deferred.map(|(name, one)| restore::write_deferred(name, one)).collect(),
             trust: fleet.trust.as_ref().map(|trust| write_json(trust.as_ref())),
             recovery: (fleet.recovery != Arc::default()).then(|| write_json(fleet.recovery.as_ref())),
+            port_tables: (!fleet.port_tables.is_empty()).then(|| write_json(&fleet.port_tables)),
             teams: (!fleet.teams.is_empty()).then(|| write_json(&fleet.teams)),
             time: fleet.time.0,
             cache_purge_count: fleet.cache_purges.count,
@@ -496,6 +503,7 @@ impl TryFrom<wire::Fleet> for Fleet {
                 formerly: cluster.formerly.into_iter().map(ClusterId).collect(),
             },
             trust: read_optional(wire.trust)?.map(Arc::new),
+            port_tables: read_optional(wire.port_tables)?.unwrap_or_default(),
             teams: read_optional(wire.teams)?.unwrap_or_default(),
             recovery: read_optional(wire.recovery)?.unwrap_or_default(),
             certificates: read_records(wire.certificates)?,
@@ -669,6 +677,7 @@ fn write_app(name: String, app: &App) -> wire::App {
         }),
         targets: app.targets.iter().map(write_target).collect(),
         chosen: app.chosen.iter().map(write_chosen).collect(),
+        port_trust: (!app.port_trust.is_empty()).then(|| write_json(&app.port_trust)),
         sync: app.sync.map(write_sync),
     }
 }
@@ -734,6 +743,7 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
         }),
         targets: app.targets.into_iter().map(read_target).collect(),
         chosen: app.chosen.into_iter().map(read_chosen).collect(),
+        port_trust: read_optional(app.port_trust)?.unwrap_or_default(),
         sync: app.sync.map(read_sync),
     };
     fleet.apps.insert(name, Arc::new(decoded));

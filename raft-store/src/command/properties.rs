@@ -73,6 +73,7 @@ impl Change {
             | Self::Team(_)
             | Self::PutBalancer { .. }
             | Self::RemoveBalancer { .. }
+            | Self::SetPorts { .. }
             | Self::Finalize
             | Self::TakeControl { .. } => base,
             Self::Trust(change) => Properties { in_team: trust_effect(change), ..base },
@@ -212,6 +213,9 @@ impl Fleet {
             }
             Change::PurgeCache(purge) => format!("purge the cache of {}", purge.app),
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
+            Change::SetPorts { ports } => {
+                format!("set port {}", Vec::from_iter(ports.keys().map(u16::to_string)).join(", "))
+            }
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
             Change::RecordSyncEvent { source, .. } => format!("report the sync from {source}"),
             Change::Domain(change) => change.to_string(),

@@ -8,13 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::{AppName, AppSpec, PortTrusts};
 use sha2::{Digest as _, Sha256};
 
 use super::{
     APPS_MAX, AppliedAs, ApplyResult, ChosenTarget, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition,
     NodeId, Object, Rollout, RolloutState, Rule, Scale, Step, SyncState, TargetSetting, Timestamp,
-    assignment::stale, port::PortClaims, sync::Author,
+    VersionSource, assignment::stale, port::PortClaims, sync::Author,
 };
 use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 
@@ -43,6 +43,8 @@ pub struct App {
     pub targets: BTreeMap<String, TargetSetting>,
     /// The target that all nodes use in each pool with `balance = "failover"`, once a leader has chosen one.
     pub chosen: BTreeMap<String, ChosenTarget>,
+    /// The settings of ports without a table, where they hold instead of those in the versions of the app.
+    pub port_trust: PortTrusts,
     /// `None` until `flotilla sync` has sent a spec of the app.
     pub sync: Option<SyncState>,
 }
@@ -113,6 +115,8 @@ struct Proposal {
     past: Vec<HistoryEntry>,
     /// The choices of its failover pools, used if the app does not exist yet.
     chosen: BTreeMap<String, ChosenTarget>,
+    /// [`App::port_trust`] of a backup.
+    port_trust: PortTrusts,
     author: Author,
 }
 
@@ -180,12 +184,18 @@ impl Fleet {
     }
 
     pub(super) fn restore_apps(&mut self, at: LogPosition, apps: &[RestoreApp]) -> ApplyResult {
-        let proposals = apps.iter().map(|RestoreApp { apply, version, past, sync, chosen }| {
+        let proposals = apps.iter().map(|RestoreApp { apply, version, past, sync, chosen, port_trust }| {
             check_restored_history(&apply.spec.name, *version, past)?;
             let spec = Arc::new(apply.spec.clone());
             let proposal =
                 Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied, Author::Restore(*sync));
-            Ok(Proposal { version: *version, past: past.clone(), chosen: chosen.clone(), ..proposal })
+            Ok(Proposal {
+                version: *version,
+                past: past.clone(),
+                chosen: chosen.clone(),
+                port_trust: port_trust.clone(),
+                ..proposal
+            })
         });
         let proposals = proposals.collect::<Result<_, Rejection>>()?;
         self.apply_proposals(at, proposals)
@@ -288,6 +298,9 @@ impl Fleet {
             }
         }
         self.check_host_moves(&claims)?;
+        let versions =
+            changes().filter(|_| self.follows(Rule::PortTrust)).map(|one| (&*one.spec, one.source()));
+        let port_trust = self.resolve_port_trust(&Vec::from_iter(versions))?;
         let mut validated = Vec::with_capacity(proposals.len());
         for proposal in proposals {
             let ports = if self.is_unchanged(&proposal) {
@@ -303,7 +316,9 @@ impl Fleet {
             Some(ports) => self.stage(at, &proposal, ports),
             None => self.keep(&proposal),
         });
-        Ok(Reply::Apps { apps: apps.collect() })
+        let apps = apps.collect();
+        self.record_port_trust(port_trust);
+        Ok(Reply::Apps { apps })
     }
 
     /// Whether applying the proposed app spec would be a no-op, because it equals the app's latest spec. Returns
@@ -403,6 +418,7 @@ impl Fleet {
             scale,
             targets,
             chosen,
+            port_trust: PortTrusts::new(),
             sync,
         };
         self.apps.insert(name.clone(), Arc::new(app));
@@ -574,7 +590,16 @@ impl Proposal {
             version: 1,
             past: Vec::new(),
             chosen: BTreeMap::new(),
+            port_trust: PortTrusts::new(),
             author,
+        }
+    }
+
+    fn source(&self) -> VersionSource<'_> {
+        match self.cause {
+            Cause::RolledBackTo { .. } => VersionSource::Rollback,
+            Cause::Applied if self.is_restored() => VersionSource::Restore(&self.port_trust),
+            Cause::Applied => VersionSource::Apply,
         }
     }
 

@@ -4,7 +4,11 @@
 //! The configuration last pushed to a balancer and the balancer's observed state are not stored here: the leader keeps
 //! them in memory.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_spec::AppName;
 
@@ -23,6 +27,10 @@ pub struct Balancer {
     /// The apps for which an external load balancer is kept up to date with the nodes that serve them; empty means all
     /// apps.
     pub apps: BTreeSet<AppName>,
+    /// The labels of the nodes that it has. An empty value stands for nodes without that label.
+    pub labels: BTreeMap<String, String>,
+    /// Whether the operator accepts that rules about addresses see the balancer's address instead of the client's.
+    pub hides_clients: bool,
     /// Minimum time between two updates that the cluster sends to an external load balancer; zero means the shortest
     /// interval that this kind of load balancer tolerates.
     pub min_interval: Duration,
@@ -50,8 +58,7 @@ pub enum BalancerKind {
         /// `host:port` of each Envoy's admin interface, from which its current endpoint state is read.
         admin: Vec<String>,
     },
-    /// An nginx load balancer on the same machine as the cluster member `node`. That member writes the nginx
-    /// configuration file and reloads nginx.
+    /// An nginx whose upstreams `node` wrote until 0.5. The record stays until the operator removes it.
     Nginx { node: NodeId },
 }
 
@@ -188,13 +195,21 @@ impl Fleet {
     }
 }
 
+impl Balancer {
+    /// A balancer for all apps and nodes.
+    pub fn new(kind: BalancerKind) -> Self {
+        let (apps, labels) = Default::default();
+        Self { apps, labels, hides_clients: false, min_interval: Duration::ZERO, kind }
+    }
+}
+
 impl BalancerKind {
     /// Whether the cluster configures and monitors the external load balancer's backend servers, as opposed to only
     /// responding to that balancer's health checks.
     pub fn is_managed(&self) -> bool {
         match self {
-            Self::Haproxy(_) | Self::Nginx { .. } | Self::Envoy { .. } => true,
-            Self::AgentCheck { .. } | Self::TcpCheck { .. } => false,
+            Self::Haproxy(_) | Self::Envoy { .. } => true,
+            Self::AgentCheck { .. } | Self::TcpCheck { .. } | Self::Nginx { .. } => false,
         }
     }
 

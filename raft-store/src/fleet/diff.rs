@@ -54,6 +54,11 @@ impl Fleet {
         let apps = changed_keys(&before.apps, &self.apps).cloned();
         let generations = changed_keys(&before.generations, &self.generations).map(|(app, _)| app.clone());
         let mut names: BTreeSet<AppName> = apps.chain(generations).collect();
+        for &port in before.port_tables.keys().chain(self.port_tables.keys()) {
+            if before.port_tables.get(&port) != self.port_tables.get(&port) {
+                names.extend(self.owners_of(port).map(|(_, app)| app.spec.name.clone()));
+            }
+        }
         let empty = OrdMap::new();
         for node in nodes {
             let [before, after] = [before, self].map(|fleet| fleet.assignments.get(node).unwrap_or(&empty));

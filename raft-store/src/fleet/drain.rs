@@ -157,6 +157,24 @@ impl Fleet {
         self.record_event(at, None, Some(node), message);
         Ok(())
     }
+
+    pub(super) fn fail_drain(
+        &mut self,
+        at: LogPosition,
+        node: NodeId,
+        reason: &str,
+    ) -> Result<(), Rejection> {
+        let current = self.member(node)?;
+        // The operator may have extended the deadline since the leader decided.
+        if current.drain.is_none_or(|drain| drain.phase.is_over() || at.time < drain.deadline) {
+            return Err(stale("the node has no overdue drain"));
+        }
+        let message = format!("the drain of node {} failed at its deadline: {reason}", current.name);
+        let member = Member { availability: Availability::Active, drain: None, ..Member::clone(current) };
+        self.members.insert(node, Arc::new(member));
+        self.record_event(at, None, Some(node), message);
+        Ok(())
+    }
 }
 
 /// Converts a duration to whole milliseconds, the form in which the Raft log stores it.

@@ -150,7 +150,7 @@ impl Fleet {
         let before = self.finalized();
         let mut after = before.as_ref().clone();
         let result = after.apply(self.index + 1, command);
-        if after.apps == before.apps {
+        if after.apps == before.apps && after.port_tables == before.port_tables {
             return Ok(Admission::Reply(result));
         }
         // Nobody has changed a file, and sync may only have restarted.

@@ -43,6 +43,7 @@ impl Fleet {
             balancers: self.balancers.clone(),
             deferred_balancers: self.deferred_balancers.clone(),
             port_reservations: self.port_reservations.clone(),
+            port_tables: self.port_tables.clone(),
             ports: self
                 .ports
                 .range((node, *PortId::all().start())..=(node, *PortId::all().end()))

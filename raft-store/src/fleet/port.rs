@@ -313,7 +313,7 @@ impl Fleet {
         let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
         let is_strict = !self.follows(Rule::SharedPortChanges);
         let differ = |other: &Listen| {
-            flotilla_spec::settings_mismatch(listen, other)
+            self.listener_mismatch(listen, other)
                 .or_else(|| Self::tls_mismatch(listen, other).filter(|_| is_strict))
         };
         // The rollouts of one apply end independently, and can leave versions side by side that no apply would admit.

@@ -241,7 +241,6 @@ type MemberSettings = (Availability, Option<Drain>, VoterPreference);
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use flotilla_spec::{Format, parse};
 
@@ -270,7 +269,7 @@ mod tests {
         let text = "[[app]]\nname = \"web\"\nlisten = [0]\ntargets = [\"a:80\"]";
         let spec = parse(text, Format::Toml).unwrap().remove(0);
         let kind = BalancerKind::Nginx { node: N2 };
-        let balancer = Balancer { apps: BTreeSet::new(), min_interval: Duration::ZERO, kind };
+        let balancer = Balancer::new(kind);
         for change in [
             Change::InitCluster { id, name, member: member("n1", "0.3.0") },
             Change::AddMember { member: member("n2", "0.3.0") },

@@ -49,6 +49,9 @@ pub(super) fn table(
             let message = "`trusted_proxies` also trusts `X-Forwarded-Proto`, `-Host` and, without `client_ip_header`, `Forwarded`: the proxy in front must set or remove them. Of a list in `client_ip_header`, the last address counts. That header is removed from the requests of other clients";
             notes.difference(from, message);
         }
+        if listener.has_proxy_protocol && header.is_none() && protocol == "http" {
+            table.set("forwarding_proxies", trusted.clone());
+        }
         table.set("trusted_proxies", trusted);
         table.set_if_some("client_ip_header", header);
     }

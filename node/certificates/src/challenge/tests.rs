@@ -58,7 +58,7 @@ fn open_order(fleet: &mut Fleet, kind: ChallengeKind) {
 }
 
 fn add_balancer(fleet: &mut Fleet, name: &str, kind: BalancerKind) {
-    let balancer = Balancer { kind, apps: BTreeSet::new(), min_interval: Duration::ZERO };
+    let balancer = Balancer::new(kind);
     fleet.balancers.insert(name.to_owned(), Arc::new(balancer));
 }
 
@@ -143,7 +143,7 @@ fn behind_a_balancer_a_challenge_on_a_forwarded_port_comes_first() {
     ] {
         let (mut fleet, _) = fleet_with_waiting_app(listen);
         if has_balancer {
-            add_balancer(&mut fleet, "edge", BalancerKind::Nginx { node: NODE });
+            add_balancer(&mut fleet, "edge", BalancerKind::Envoy { port: 7403, admin: Vec::new() });
         }
         assert_eq!(by_preference(&fleet, &Acme::default()), expected, "{listen:?}");
     }
@@ -157,7 +157,7 @@ fn validation_waits_for_health_checks_and_managed_balancers_until_the_timeout() 
     assert_eq!(apps_to_route(&fleet, "other.example", 443), []);
     add_balancer(&mut fleet, "agents", BalancerKind::AgentCheck { port: 7402 });
     assert!(is_routed(&fleet, &app, Timestamp(5_000), |_| false), "agent checks are not observed");
-    add_balancer(&mut fleet, "edge", BalancerKind::Nginx { node: NODE });
+    add_balancer(&mut fleet, "edge", BalancerKind::Envoy { port: 7403, admin: Vec::new() });
     for (millis, is_ready, expected) in
         [(4_999, true, false), (5_000, true, true), (19_999, false, false), (20_000, false, true)]
     {

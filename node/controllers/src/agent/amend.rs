@@ -1,4 +1,4 @@
-//! Gives a loaded generation the targets that an edit has written into its spec.
+//! Gives a loaded generation the targets that an edit has written into its spec, and the new settings of its ports.
 
 use std::collections::BTreeSet;
 
@@ -23,16 +23,19 @@ impl Agent {
     pub(super) async fn amend(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &Assignments) {
         let digest = |key: &GenerationKey| {
             desired.get(key).filter(|assignment| assignment.desired <= Desired::Serve)?;
-            Some(fleet.generations.get(key)?.digest)
+            let generation = fleet.generations.get(key)?;
+            Some((generation.digest, super::translate::port_trust_digest(fleet, &generation.spec)))
         };
-        retain_for_apps(&mut self.amendments, apps, |key, pending| digest(key) == Some(pending.digests.spec));
+        retain_for_apps(&mut self.amendments, apps, |key, pending| {
+            digest(key) == Some((pending.digests.spec, pending.digests.ports))
+        });
         for key in desired.keys() {
             let loaded = self.records.get(key).and_then(|record| record.runtime.compiled);
             // A failure is no rejection, because the generation still works as it is.
-            if loaded.zip(digest(key)).is_some_and(|(loaded, wanted)| loaded.spec != wanted)
+            if loaded.zip(digest(key)).is_some_and(|(loaded, wanted)| (loaded.spec, loaded.ports) != wanted)
                 && let Err(failure) = self.try_amend(fleet, key).await
             {
-                warn!(app = %key.0, generation = %key.1, error = failure.reason, "failed to change the targets");
+                warn!(app = %key.0, generation = %key.1, error = failure.reason, "failed to change the targets or ports");
             }
         }
     }
@@ -47,7 +50,7 @@ impl Agent {
         };
         let result = self.proxy.try_amend(&mut pending.amendment);
         if matches!(result, Ok(true)) {
-            info!(app = %key.0, generation = %key.1, "targets changed");
+            info!(app = %key.0, generation = %key.1, "targets or ports changed");
             self.records.get_or_default(key.clone()).runtime.compiled = Some(pending.digests);
         } else {
             self.amendments.insert(key.clone(), pending);

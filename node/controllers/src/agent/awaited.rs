@@ -22,7 +22,7 @@ use crate::{
         readiness::{fixed_ports, ports_of},
     },
     cluster::{
-        eligibility::may_run,
+        eligibility::{has_port, may_run, shares_a_port},
         observed::{Readiness, RunningState},
     },
     withdrawal::Targets,
@@ -264,11 +264,24 @@ fn assigned_ports(fleet: &Fleet, me: NodeId, app: &AppName, generation: Generati
         .collect()
 }
 
-/// Returns the fixed ports of an app that serves on all nodes like this one; `None` for any other app.
+/// Returns the fixed ports of an app whose clients this node gets, because the app runs on all nodes like this one, or
+/// the node has one of its ports; `None` for any other app.
 pub(super) fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
     let spec = fleet.serving_spec(fleet.apps.get(app).filter(|app| !app.deleted)?)?;
-    let is_required = fleet.replicas(spec) == Replicas::All && may_run(fleet, spec, me, false);
+    let is_required = may_run(fleet, spec, me, false)
+        && (fleet.replicas(spec) == Replicas::All || shares_a_port(fleet, spec, me));
     is_required.then(|| fixed_ports(spec).collect())
+}
+
+/// Whether the change of an app between two fleets gives this node a port that other apps share, or takes one away.
+pub(super) fn opens_or_closes_shared_port(fleets: [&Fleet; 2], me: NodeId, app: &AppName) -> bool {
+    let [before, after] = fleets;
+    let Some(record) = after.apps.get(app) else { return false };
+    after.specs_in_use(record).flat_map(|spec| fixed_ports(spec)).any(|port| {
+        let mut owners = after.members.keys().filter_map(|node| after.ports.get(&(*node, port)));
+        has_port(before, me, port, None) != has_port(after, me, port, None)
+            && owners.any(|owners| owners.apps.iter().any(|owner| owner != app))
+    })
 }
 
 #[cfg(test)]

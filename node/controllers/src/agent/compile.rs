@@ -114,6 +114,7 @@ impl Agent {
         let code = self.modules.load(fleet, &spec).await?;
         let resolve = translate::resolver(fleet, &spec, key.1, &self.node_settings, &ports, code);
         let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
+        let port_trust = translate::port_trust_digest(fleet, &spec);
         let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
         let compiling = tokio::task::spawn_blocking(move || {
             #[cfg(feature = "test-hooks")]
@@ -121,7 +122,8 @@ impl Agent {
             let app = resolve();
             trust.iter().try_for_each(|trust| security::check_keys(trust, &app))?;
             let compiled = proxy.compile_app(app).map_err(|err| err.to_string())?;
-            let digests = CompiledDigests { spec: spec_digest(&spec), proxy: compiled.digest() };
+            let digests =
+                CompiledDigests { spec: spec_digest(&spec), ports: port_trust, proxy: compiled.digest() };
             Ok::<_, String>((Box::new(compiled), digests))
         });
         Ok(Box::pin(async move {

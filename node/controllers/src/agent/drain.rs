@@ -1,4 +1,4 @@
-//! Determines how this node handles client connections while it is draining, or other nodes do better.
+//! Determines how this node handles client connections while it is draining, or is out of the load balancers.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,18 +28,18 @@ pub(super) enum DrainMode {
 impl Agent {
     /// A load balancer moves only new connections, so the node closes those that it should no longer have.
     pub(super) fn drain_connections(&mut self) {
-        let outranked = self.readiness.as_ref().map(|readiness| readiness.outranked()).unwrap_or_default();
+        let advice = self.readiness.as_ref().map(|readiness| readiness.advice()).unwrap_or_default();
         let wanted = match desired_mode(self.applied_fleet.members.get(&self.me).map(AsRef::as_ref)) {
-            _ if outranked.is_drained => DrainMode::ForceClose { since: Timestamp(0) },
-            DrainMode::Off if outranked.is_draining => DrainMode::Graceful { spread: SPREAD_MAX },
+            _ if advice.is_drained => DrainMode::ForceClose { since: Timestamp(0) },
+            DrainMode::Off if advice.is_draining => DrainMode::Graceful { spread: SPREAD_MAX },
             mode @ (DrainMode::Off | DrainMode::Graceful { .. } | DrainMode::ForceClose { .. }) => mode,
         };
         apply(&self.proxy, wanted, &mut self.drain_mode);
         let moving = self.moving.iter().filter(|app| bakes_elsewhere(&self.applied_fleet, self.me, app));
-        let apps: BTreeSet<_> = outranked.apps.iter().chain(moving).cloned().collect();
-        if apps != self.outranked {
-            self.outranked = apps;
-            self.proxy.drain_connections_of(&self.outranked.iter().map(AppName::as_str).collect());
+        let apps: BTreeSet<_> = self.unready.iter().chain(moving).cloned().collect();
+        if apps != self.shed {
+            self.shed = apps;
+            self.proxy.drain_connections_of(&self.shed.iter().map(AppName::as_str).collect());
         }
     }
 }

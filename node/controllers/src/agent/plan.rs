@@ -201,6 +201,8 @@ pub(crate) struct ReplacedGeneration<'a> {
 pub(crate) struct CompiledDigests {
     /// Digest of the app spec from which the proxy's configuration was compiled.
     pub spec: [u8; 32],
+    /// Digest of the settings that its ports had.
+    pub ports: u64,
     /// Digest of a generation's compiled configuration. The proxy reports the same digest as long as it serves that
     /// configuration unchanged.
     pub proxy: [u8; 32],

@@ -23,13 +23,12 @@ use crate::{
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Generations, ImpairedApps, NodeLoad, Outranked, RunningState, delta},
+        observed::{Advice, Generations, NodeLoad, RunningState, delta},
         reports::{GenerationReports, Report, Reports},
     },
     pace,
     raft::{
         elections::is_voter,
-        liveness::STUCK_AFTER,
         peer::channel::{PeerChannel, response_timeout},
         replica::Replica,
     },
@@ -89,8 +88,7 @@ pub async fn report(
         };
         first_report.take_if(|(to, _)| Some(*to) != leader);
         let state = running.borrow_and_update().clone();
-        let rotation =
-            balancers.local.rotation(&state, (proxy.sessions_started() > 0).then_some(load.quiet_for));
+        let rotation = balancers.local.rotation(&state);
         let RunningState { applied, generations, .. } = state;
         // The leader must not rely on a node that rejects its log entries.
         if let Some(leader) = leader.or(known).filter(|_| !replica.consistency.is_stale()) {
@@ -264,25 +262,23 @@ async fn send(
     let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
     // A node that cannot store what it has missed would wait for it in vain.
     let index_max = if report.disk.is_unwritable { report.applied } else { u64::MAX };
-    let (applied, timeout) = (report.applied, replica.liveness.timeout);
-    let is_impaired = report.rotation.impaired != ImpairedApps::default();
-    let record_reply = |index: u64, mut outranked: Outranked| {
-        let is_early = reported_for < time_to_rank(index.saturating_sub(applied), timeout);
-        if is_early && (is_impaired || applied < index) && outranked == Outranked::default() {
-            outranked = Outranked::clone(&balancers.local.outranked());
-        }
-        balancers.local.record_reply(index.min(index_max), outranked, timeout);
+    let timeout = replica.liveness.timeout;
+    // A leader without a quorum may be cut off together with this node.
+    let record_reply = |index: u64, mut advice: Advice, has_quorum: bool| {
+        advice.replaced.take_if(|_| !has_quorum);
+        balancers.local.record_reply(index.min(index_max), advice, timeout);
     };
     if leader == replica.me() {
         let rotation = report.rotation.clone();
         let accepted = reports.insert(leader, report, Instant::now());
-        record_reply(replica.fleet().index, balancers.outranked(leader, &rotation));
-        if replica.has_quorum() {
+        let has_quorum = replica.has_quorum();
+        record_reply(replica.fleet().index, balancers.advice(leader, &rotation), has_quorum);
+        if has_quorum {
             balancers.local.record_leader(replica.heartbeat);
         }
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
-        balancers.stop_blockers.send_replace((accepted && wants_to_stop).then_some(blockers));
+        balancers.stop_blockers.send_replace((accepted && wants_to_stop && has_quorum).then_some(blockers));
         return Ok(accepted);
     }
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
@@ -306,23 +302,21 @@ async fn send(
                 replica.record_report_ack(sent_at);
             }
             if reply.leader == 0 {
-                record_reply(
-                    reply.applied,
-                    convert::outranked(reply.outranked.unwrap_or_default()).unwrap_or_default(),
-                );
+                let advice = convert::advice(reply.advice.unwrap_or_default()).unwrap_or_default();
+                record_reply(reply.applied, advice, reply.can_commit);
             }
             if reply.can_commit {
                 balancers.local.record_leader(replica.heartbeat);
             }
             balancers.drained.send_replace(reply.let_go);
-            let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;
+            let is_decided = wants_to_stop && reply.accepted && reply.can_commit;
             balancers.stop_blockers.send_replace(is_decided.then_some(reply.stop_blockers));
             replica.progress.merge(reply.reached);
             reply.accepted
         }
         Ok(Err(status)) => {
             debug!(%leader, error = %status, "failed to send the report to the leader");
-            // A node that cannot apply its removal would otherwise learn of it only after its rank has expired.
+            // A node that cannot apply its removal would otherwise learn of it only after the advice has expired.
             if status.code() == tonic::Code::PermissionDenied {
                 replica.consistency.wake.notify_one();
             }
@@ -330,10 +324,4 @@ async fn send(
         }
         Err(_) => false,
     })
-}
-
-/// How long a leader may overlook the faults of a process that has begun to report to it. It needs the reports of the
-/// other nodes, and more time to find that entries do not arrive.
-fn time_to_rank(missing_entries: u64, report_timeout: Duration) -> Duration {
-    if missing_entries == 0 { report_timeout } else { report_timeout + report_timeout.max(STUCK_AFTER) }
 }

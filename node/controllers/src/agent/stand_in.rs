@@ -1,9 +1,9 @@
 //! Decides when a node serves an app's current generation although it is not assigned to. Performs no I/O.
 //!
 //! The leader withdraws an app from a node without knowing whether clients still arrive there. So:
-//! - a node that the leader has given up keeps its apps, and starts those that run on all nodes;
+//! - a node that the leader has given up keeps its apps, and starts those that run on all nodes or share its ports;
 //! - a node that drains keeps its apps until the last one is withdrawn, so that its ports close for all at once, and
-//!   until then starts those that run on all nodes and share one of its ports;
+//!   until then starts those that share one of its ports;
 //! - a node that an app has left switches to the current generation while the ports close, unless that drops a guard
 //!   and excludes the node.
 
@@ -15,11 +15,14 @@ use std::{
 
 use flotilla_proxy::{GenerationStatus, Phase};
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId};
-use flotilla_spec::{Access, AppName, AppSpec, Replicas};
+use flotilla_spec::{Access, AppName, AppSpec};
 use tokio::time::Instant;
 
 use super::{app_range, awaited::required_ports, plan::Assignments};
-use crate::balancer::readiness::{fixed_ports, is_given_up};
+use crate::{
+    balancer::readiness::{fixed_ports, is_given_up},
+    cluster::eligibility::has_port,
+};
 
 /// How long a node that an app has left tries to make the current generation ready. Its ports stay open meanwhile, and
 /// the node may be unable to reach the new targets.
@@ -139,11 +142,9 @@ fn kept(
     let gets_clients = match is_given_up(fleet, me) {
         true => required_ports(fleet, me, app).is_some(),
         false => {
-            let runs_everywhere =
-                fleet.replicas(spec) == Replicas::All && fleet.members.get(&me)?.matches(&spec.placement);
+            let is_admitted = fleet.members.get(&me)?.matches(&spec.placement);
             fixed_ports(spec).any(|port| {
-                loaded.ports.contains(&port.number)
-                    || runs_everywhere && fleet.ports.contains_key(&(me, port))
+                loaded.ports.contains(&port.number) || is_admitted && has_port(fleet, me, port, Some(app))
             })
         }
     };

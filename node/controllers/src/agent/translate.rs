@@ -1,6 +1,10 @@
 //! Gives the proxy what only this node knows about an app. Performs no I/O.
 
-use std::sync::Arc;
+use std::{
+    borrow::Cow,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
 
 use flotilla_proxy::{App, NodeSettings};
 use flotilla_raft_store::{Fleet, GenerationId};
@@ -39,8 +43,21 @@ pub(super) fn resolver(
 ) -> impl FnOnce() -> App + use<> {
     let mut history = fleet.apps.get(&spec.name).into_iter().flat_map(|app| &app.history);
     let version = history.find(|entry| entry.generation == generation).map(|entry| entry.version);
-    let (spec, node, ports) = (Arc::clone(spec), node.clone(), ports.to_vec());
+    let spec = match fleet.effective_spec(spec) {
+        Cow::Borrowed(_) => Arc::clone(spec),
+        Cow::Owned(effective) => Arc::new(effective),
+    };
+    let (node, ports) = (node.clone(), ports.to_vec());
     move || App::from_spec_with(&spec, generation.0, &node, &ports, &modules).with_version(version)
+}
+
+/// Changes with the settings that the ports of a generation have outside its spec.
+pub(super) fn port_trust_digest(fleet: &Fleet, spec: &AppSpec) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    spec.listen
+        .iter()
+        .for_each(|listen| fleet.effective_listener(&spec.name, listen).trust().hash(&mut hasher));
+    hasher.finish()
 }
 
 #[cfg(test)]

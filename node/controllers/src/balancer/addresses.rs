@@ -113,7 +113,7 @@ mod tests {
             (BalancerKind::AgentCheck { port: 1 }, vec![]),
         ] {
             let mut fleet = Fleet::default();
-            let balancer = Balancer { apps: BTreeSet::new(), min_interval: Duration::ZERO, kind };
+            let balancer = Balancer::new(kind);
             fleet.members.insert(other, Arc::new(member("n2")));
             let mut restored = fleet.clone();
             restored

@@ -41,6 +41,8 @@ fn balancer_to_pb(name: &str, balancer: &Balancer, node: impl Fn(NodeId) -> Stri
         apps: balancer.apps.iter().map(ToString::to_string).collect(),
         min_interval_ms: u64::try_from(balancer.min_interval.as_millis()).unwrap_or(u64::MAX),
         kind: Some(kind),
+        labels: balancer.labels.clone().into_iter().collect(),
+        hide_clients: balancer.hides_clients,
     }
 }
 
@@ -70,7 +72,8 @@ pub fn balancer(fleet: &Fleet, balancer: v1::Balancer) -> Result<(String, Balanc
     };
     let apps = balancer.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
     let min_interval = Duration::from_millis(balancer.min_interval_ms);
-    Ok((balancer.name, Balancer { apps, min_interval, kind }))
+    let (labels, hides_clients) = (balancer.labels.into_iter().collect(), balancer.hide_clients);
+    Ok((balancer.name, Balancer { apps, labels, hides_clients, min_interval, kind }))
 }
 
 pub(crate) fn balance_to_pb(

@@ -13,11 +13,13 @@ use flotilla_raft_store::{Availability, Fleet, GenerationId, Member, NodeId, Por
 use flotilla_spec::{AppName, AppSpec, Listen, Protocol, ProxyMode};
 
 use super::{
+    advice::advise,
+    groups::{Selection, by_port},
+    local::Subject,
     names,
-    ranking::outranked,
     readiness::{Health, Listener, NodeReadiness, NodeStatus, observed_status, ports_of},
 };
-use crate::cluster::observed::{ImpairedApps, ObservedState};
+use crate::cluster::observed::{ObservedState, Replaced};
 
 /// Maximum endpoint weight that is sent to external load balancers. It is the highest that HAProxy accepts.
 const WEIGHT_MAX: u32 = 256;
@@ -129,9 +131,10 @@ impl Service {
     /// A node with the PROXY protocol off would treat the header as client data, so balancers send none until all nodes
     /// accept it.
     fn add(&mut self, endpoint: Endpoint, mode: ProxyMode) {
-        let Err(at) = self.endpoints.binary_search_by_key(&endpoint.node, |other| other.node) else { return };
         self.proxy_protocol = if self.endpoints.is_empty() { mode } else { self.proxy_protocol.min(mode) };
-        self.endpoints.insert(at, endpoint);
+        if let Err(at) = self.endpoints.binary_search_by_key(&endpoint.node, |other| other.node) {
+            self.endpoints.insert(at, endpoint);
+        }
     }
 
     /// A balancer knows an endpoint by its address, so a failed node must not hide a replacement that has the same.
@@ -154,12 +157,21 @@ impl Service {
 }
 
 impl Services {
-    /// Returns the services of a balancer that is limited to `apps`, or of all apps if that is empty. The services of
-    /// whole ports are always included, so that they outlive the app for which the balancer was added.
-    pub fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
-        let is_included =
-            |service: &&Service| apps.is_empty() || service.app.as_ref().is_none_or(|app| apps.contains(app));
-        self.services.iter().filter(is_included).cloned().collect()
+    /// Returns the services of a balancer, with its nodes. Those of whole ports are always included, so that they outlive
+    /// the app for which the balancer was added.
+    pub fn select(&self, fleet: &Fleet, selection: Selection<'_>) -> Vec<Service> {
+        let apps = selection.apps.iter().filter_map(|app| fleet.live_app(app).ok());
+        let specs = by_port(apps.flat_map(|app| fleet.specs_in_use(app)).map(AsRef::as_ref));
+        let is_included = |service: &&Service| service.app.as_ref().is_none_or(|app| selection.has_app(app));
+        let mut services = Vec::from_iter(self.services.iter().filter(is_included).cloned());
+        for service in &mut services {
+            let specs = specs.get(&service.port_id()).map_or(&[][..], Vec::as_slice);
+            let is_selected =
+                |node| fleet.members.get(&node).is_none_or(|one| selection.has_node(one, specs));
+            service.endpoints.retain(|endpoint| is_selected(endpoint.node));
+            service.fail_open();
+        }
+        services
     }
 }
 
@@ -167,30 +179,16 @@ impl Services {
 pub fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
     let unreported =
         if observed.grace_period_elapsed() { EndpointState::Silent } else { EndpointState::Unknown };
-    // An outdated version is as good as any while no node can answer with the current one.
-    let impaired = &ImpairedApps::default();
     // A node whose store is not writable still serves traffic, so its report counts.
-    let status_of = |node| Some(NodeStatus { impaired, ..observed_status(fleet, observed, node)? });
-    let mut desired = compute(fleet, status_of, unreported);
-    let ranks: BTreeMap<_, _> =
-        observed.reports.keys().map(|&node| (node, outranked(fleet, observed, node))).collect();
-    for service in &mut desired.services {
-        let port = service.port_id();
-        for endpoint in service.endpoints.iter_mut().filter(|one| one.state == EndpointState::Ready) {
-            let Some(rank) = ranks.get(&endpoint.node) else { continue };
-            if service.app.as_ref().map_or(rank.ports.contains(&port), |app| rank.apps.contains(app)) {
-                endpoint.state = EndpointState::Down;
-            }
-        }
-        service.fail_open();
-    }
-    desired
+    let status_of = |node| observed_status(fleet, observed, node);
+    compute(fleet, status_of, |node| advise(fleet, observed, node).replaced, unreported)
 }
 
 /// Computes the services. `unreported` is the state of the endpoints of nodes without a status.
 pub(super) fn compute<'a>(
     fleet: &'a Fleet,
     status_of: impl Fn(NodeId) -> Option<NodeStatus<'a>>,
+    replaced_on: impl Fn(NodeId) -> Option<Replaced>,
     unreported: EndpointState,
 ) -> Services {
     let (nodes, problems) = nodes(fleet);
@@ -199,7 +197,9 @@ pub(super) fn compute<'a>(
     let expected = fleet.recovery.expected.iter();
     let expected: Vec<_> =
         expected.filter_map(|(id, one)| Some((Node::new(*id, fleet.members.get(id)?)?, &one.apps))).collect();
-    let mut builder = Builder { unreported, services: BTreeMap::new(), ports: BTreeMap::new() };
+    let replaced = nodes.iter().filter_map(|(node, _)| Some((node.id, replaced_on(node.id)?))).collect();
+    let mut builder =
+        Builder { fleet, unreported, replaced, services: BTreeMap::new(), ports: BTreeMap::new() };
     for (name, app) in &fleet.apps {
         // The names exist even while no node serves them, because configurations refer to them.
         let spec = fleet.serving_spec(app).unwrap_or_else(|| fleet.current_spec(app));
@@ -249,7 +249,7 @@ fn plain_during_rollout(fleet: &Fleet, app: &AppName) -> Vec<String> {
     let running = fleet.unfinished_rollouts(app);
     let generations = running.flat_map(|(to, rollout)| rollout.from.into_iter().chain([to]));
     let records = generations.filter_map(|generation| fleet.generation(app, generation).ok());
-    records.flat_map(|record| names::without_proxy_header(&record.spec)).collect()
+    records.flat_map(|record| names::without_proxy_header(&fleet.effective_spec(&record.spec))).collect()
 }
 
 /// Returns the members that can be endpoints, and why the others cannot.
@@ -276,43 +276,51 @@ struct OnNode<'a> {
 }
 
 struct Builder<'a> {
+    fleet: &'a Fleet,
     unreported: EndpointState,
+    replaced: BTreeMap<NodeId, Replaced>,
     services: BTreeMap<String, Service>,
-    /// The listeners of all apps on each fixed port of each node.
-    ports: BTreeMap<(PortId, NodeId), Vec<OnNode<'a>>>,
+    /// What load balancers are told about each port of each node.
+    ports: BTreeMap<(NodeId, PortId), Option<Health>>,
 }
 
-impl<'a> Builder<'a> {
+impl Builder<'_> {
     /// Adds `spec.listen[entry]` under all its names, with the nodes that have it.
-    fn add_listener(&mut self, spec: &AppSpec, entry: usize, on_nodes: &[OnNode<'a>]) {
-        let listen = &spec.listen[entry];
+    fn add_listener(&mut self, spec: &AppSpec, entry: usize, on_nodes: &[OnNode<'_>]) {
+        let listen = &*self.fleet.effective_listener(&spec.name, &spec.listen[entry]);
+        let headers_since = self.fleet.port_tables.get(&listen.port).map_or(0, |table| table.headers_since);
         for port in ports_of(listen, listen.port) {
-            let new = |name: &String| Service::new(name, Some(&spec.name), listen, port);
-            let service = self.services.entry(names::of_app_port(spec, entry, port)).or_insert_with_key(new);
-            let endpoints = on_nodes.iter().filter_map(|on| on.endpoint(on.listener.health, self.unreported));
-            endpoints.for_each(|endpoint| service.add(endpoint, proxy_mode(listen, port)));
-        }
-        for port in ports_of(listen, listen.port).filter(|port| port.number != 0) {
-            self.services
-                .entry(names::of_port(port))
-                .or_insert_with_key(|name| Service::new(name, None, listen, port));
-            for on_node in on_nodes {
-                self.ports.entry((port, on_node.node.id)).or_default().push(*on_node);
+            let of_port = (port.number != 0).then(|| (names::of_port(port), None));
+            for (name, app) in
+                of_port.into_iter().chain([(names::of_app_port(spec, entry, port), Some(&spec.name))])
+            {
+                let new = |name: &String| Service::new(name, app, listen, port);
+                let service = self.services.entry(name).or_insert_with_key(new);
+                for on @ OnNode { node, readiness, listener } in on_nodes {
+                    let port = PortId { number: listener.port, ..port };
+                    let evaluate =
+                        || Some(readiness.evaluate(&Subject::Port(port), self.replaced.get(&node.id))?.0);
+                    let health = match *self.ports.entry((node.id, port)).or_insert_with(evaluate) {
+                        // An app may leave a port that stays.
+                        Some(health) if app.is_none() || listener.health < Health::Starting => health,
+                        Some(_) | None => listener.health,
+                    };
+                    let generation = app.map_or(GenerationId(0), |_| listener.generation);
+                    if let Some(endpoint) = on.endpoint(health, self.unreported) {
+                        let is_early = readiness.status.is_some_and(|status| status.applied < headers_since);
+                        let mode = if is_early && endpoint.state == EndpointState::Ready {
+                            ProxyMode::Off
+                        } else {
+                            proxy_mode(listen, port)
+                        };
+                        service.add(Endpoint { generation, ..endpoint }, mode);
+                    }
+                }
             }
         }
     }
 
     fn finish(mut self) -> Vec<Service> {
-        for (&(port, _), apps) in &self.ports {
-            let health = apps[0].readiness.combine(port, apps.iter().map(|app| app.listener.health));
-            let endpoint = health.and_then(|health| apps[0].endpoint(health, self.unreported));
-            let mode = apps.iter().map(|app| proxy_mode(app.listener.listen(), port)).min();
-            if let (Some(service), Some(endpoint), Some(mode)) =
-                (self.services.get_mut(&names::of_port(port)), endpoint, mode)
-            {
-                service.add(Endpoint { generation: GenerationId(0), ..endpoint }, mode);
-            }
-        }
         self.services.values_mut().for_each(Service::drop_replaced);
         self.services.values_mut().for_each(Service::fail_open);
         self.services.into_values().collect()

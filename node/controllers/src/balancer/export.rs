@@ -16,18 +16,19 @@ use serde_json::{Value, json};
 use super::{
     convert::{desired_state, protocol_to_text},
     desired::{Endpoint, Service},
+    groups::Selection,
 };
 
 mod envoy;
 mod haproxy;
 mod layout;
-pub(super) mod nginx;
+mod nginx;
 mod prometheus;
-mod routing;
+mod warnings;
 
 use layout::Layout;
 pub use prometheus::prometheus_sd;
-pub use routing::export_warnings;
+pub use warnings::export_warnings;
 
 /// A configuration exported for an external system such as a load balancer, with notes for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,8 +44,8 @@ pub enum Program {
     Envoy,
 }
 
-/// Renders a complete configuration file.
-pub fn complete(program: Program, fleet: &Fleet, services: &[Service]) -> Export {
+/// Renders a complete configuration file. `services` are those of `selection`.
+pub fn complete(program: Program, fleet: &Fleet, selection: Selection<'_>, services: &[Service]) -> Export {
     // On another machine such a server is the load balancer itself, which would connect to its own frontend without end.
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
     let is_local = |endpoint: &Endpoint| {
@@ -54,23 +55,20 @@ pub fn complete(program: Program, fleet: &Fleet, services: &[Service]) -> Export
     let (local, services): (Vec<_>, Vec<_>) =
         services.iter().cloned().partition(|service| service.endpoints.iter().any(is_local));
     let mut export = match program {
-        Program::Haproxy => haproxy::complete(&Layout::with_checks(fleet, &services)),
-        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, &services), |port| {
+        Program::Haproxy => haproxy::complete(&Layout::with_checks(fleet, selection, &services)),
+        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, selection, &services), |port| {
             services.iter().any(|one| one.port_id() == port.port_id() && layout::is_restricted(fleet, one))
         }),
-        Program::Envoy => envoy::complete(&Layout::with_checks(fleet, &services)),
+        Program::Envoy => envoy::complete(&Layout::with_checks(fleet, selection, &services)),
     };
     let names = local.iter().filter(|service| service.is_primary()).map(|service| &service.name);
     export.notes.extend(names.map(|name| format!("`{name}` is left out: it listens on a loopback address.")));
     export
 }
 
-/// Renders the servers of each port, and of each app that may need a backend of its own.
-pub fn servers_only(program: Program, fleet: &Fleet, services: &[Service]) -> Export {
-    let services = layout::with_apps(services).into_iter().filter(|service| {
-        // HAProxy checks every server that is listed, so a second name is only for the apps that may need it.
-        service.is_primary() || layout::is_restricted(fleet, service)
-    });
+/// Renders the servers of each port.
+pub fn servers_only(program: Program, services: &[Service]) -> Export {
+    let services = layout::with_apps(services).into_iter().filter(|service| service.is_primary());
     match program {
         Program::Haproxy => Export { text: haproxy::backends(services), notes: Vec::new() },
         Program::Nginx => Export { text: nginx::upstreams(services), notes: Vec::new() },
@@ -122,7 +120,7 @@ fn client_address_note(service: &Service) -> Vec<String> {
         (false, true) => vec![format!("`{name}` is UDP: it sees the balancer's address, not the client's.")],
         (false, false) => vec![
             format!("`{name}` takes no PROXY headers: it sees the balancer's address, not the client's."),
-            "To pass the client's: `proxy_protocol = \"accept\"` and `trusted_proxies` in its `listen`,"
+            "To pass the client's: `proxy_protocol = \"accept\"` and `trusted_proxies` in a `[[port]]` table,"
                 .to_owned(),
             "then this export again, then `proxy_protocol = \"require\"`.".to_owned(),
         ],

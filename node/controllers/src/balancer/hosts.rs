@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_raft_store::{Fleet, NodeId, PortId, Rejection};
+use flotilla_raft_store::{Fleet, PortId, Rejection};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec};
 
 use super::readiness::is_restricted;
@@ -38,44 +38,6 @@ pub fn check<'a>(fleet: &'a Fleet, changes: impl IntoIterator<Item = &'a AppSpec
         });
     }
     Ok(())
-}
-
-/// Describes a host that one of `apps` has in common with an app that satisfies `is_included`.
-pub fn ambiguity<'a>(
-    fleet: &Fleet,
-    apps: impl IntoIterator<Item = &'a AppName>,
-    is_included: impl Fn(&AppName) -> bool,
-) -> Option<String> {
-    let all = conflicts(fleet, apps.into_iter().filter_map(|app| spec_of(fleet, app)));
-    let Conflict { apps: [one, other], claim: (port, host) } =
-        all.into_iter().find(|it| is_included(&it.apps[1].name))?;
-    Some(format!(
-        "`{}` and `{}` both have the host `{host}` on port {port}, so one load balancer would mix their clients: \
-         give each its own, with `flotilla balancer export --app`",
-        one.name, other.name
-    ))
-}
-
-/// Returns the nodes on which another app gets the clients of a host that is new in `spec`, among those that `checked`
-/// lists for its port. The balancers send them there until their next export.
-pub fn nodes_with_clients(
-    fleet: &Fleet,
-    spec: &AppSpec,
-    checked: &BTreeMap<PortId, BTreeSet<NodeId>>,
-) -> BTreeSet<NodeId> {
-    let served = fleet.apps.get(&spec.name).and_then(|app| fleet.serving_spec(app)).map(|old| claims(old));
-    let mut nodes = BTreeSet::new();
-    for (port, host) in claims(spec).difference(&served.unwrap_or_default()) {
-        let wildcards = host
-            .match_indices('.')
-            .flat_map(|(dot, _)| [format!("*{}", &host[dot..]), format!("{}*", &host[..=dot])]);
-        let patterns = Vec::from_iter(wildcards.chain([host.clone(), ANY_HOST.to_owned()]));
-        nodes.extend(checked.get(port).into_iter().flatten().copied().filter(|node| {
-            let owners = fleet.ports.get(&(*node, *port));
-            patterns.iter().filter_map(|pattern| owners?.hosts.get(pattern)).any(|owner| *owner != spec.name)
-        }));
-    }
-    nodes
 }
 
 /// Returns the conflicts of `specs`, which replace the stored ones, with each other and with the other apps.
@@ -122,7 +84,7 @@ mod tests {
     use super::*;
     use crate::{
         balancer::testing::{NODES, Scenario, shared},
-        testing::{app, spec},
+        testing::spec,
     };
 
     const ONE: &str = r#","placement":{"replicas":1}"#;
@@ -147,23 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn apps_for_different_nodes_may_have_the_same_port_but_not_the_same_balancer() {
+    fn apps_for_different_nodes_may_have_the_same_port() {
         let (mut scenario, elsewhere) = (Scenario::default(), r#","placement":{"require":{"a":"b"}}"#);
         scenario.apply("a", "80", ONE, &NODES[..1]);
         assert!(check(&scenario.log.fleet, [&spec("b", "80", elsewhere)]).is_ok());
-        scenario.apply("b", "80", elsewhere, &NODES[2..]);
-        assert!(ambiguity(&scenario.log.fleet, [&app("a")], |_| true).is_some());
-        assert!(ambiguity(&scenario.log.fleet, [&app("a")], |other| *other == app("a")).is_none());
-    }
-
-    #[test]
-    fn the_clients_of_a_served_host_arrive_at_the_checked_nodes() {
-        for (old, nodes) in [("a.b.test", 2), ("*.test", 2), ("a.*", 2), ("b.test", 0)] {
-            let (mut scenario, checked) =
-                (Scenario::default(), [(PortId::tcp(80), [NODES[0], NODES[1]].into())].into());
-            scenario.deploy("old", &shared(80, old), "");
-            let new = spec("new", &shared(80, "a.b.test"), ONE);
-            assert_eq!(nodes_with_clients(&scenario.log.fleet, &new, &checked).len(), nodes, "{old}");
-        }
     }
 }

@@ -15,11 +15,11 @@ use tracing::{debug, info};
 use super::{
     Balancers,
     desired::{self, EndpointState, Service, Services},
+    groups::Selection,
     local::Subject,
     readiness::{Health, NodeReadiness, NodeStatus},
     sync::Authority,
 };
-use crate::cluster::observed::ImpairedApps;
 
 /// Number of heartbeats without a leader after which a node acts. An election takes fewer.
 const DELAY_HEARTBEATS: u32 = 8;
@@ -104,9 +104,8 @@ pub(super) fn presume(state: &Balancers) -> Option<Presumed> {
 impl Presumed {
     fn new(store: Option<&Fleet>, served: &Fleet, me: NodeId, status: NodeStatus<'_>) -> Self {
         let fleet = store.unwrap_or(served);
-        // Without a leader, no other node is known to have a newer version.
-        let status = NodeStatus { impaired: &ImpairedApps::default(), ..status };
-        let services = desired::compute(fleet, |node| (node == me).then_some(status), EndpointState::Ready);
+        let status_of = |node| (node == me).then_some(status);
+        let services = desired::compute(fleet, status_of, |_| None, EndpointState::Ready);
         let (readiness, mut own) =
             (NodeReadiness { fleet, node: me, status: Some(status) }, services.clone());
         own.services.retain(|service| {
@@ -121,10 +120,10 @@ impl Presumed {
 /// Returns whether it has changed a balancer that a leader may reach too.
 async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &Presumed) -> bool {
     let me = state.replica.me();
-    let mut services = presumed.services.for_apps(&settings.apps);
+    let mut services = presumed.services.select(&state.local.served.borrow().fleet, Selection::of(settings));
     let authority = match (&settings.kind, settings.bound_node()) {
         (_, Some(node)) if node != me => return false,
-        (_, Some(_)) if presumed.own.is_some() => Authority::Sole,
+        (BalancerKind::Haproxy(_), Some(_)) if presumed.own.is_some() => Authority::Sole,
         (BalancerKind::Haproxy(_), _) => {
             // The other nodes may have no targets either, and the last server must not be removed for that.
             let is_own =

@@ -10,13 +10,12 @@ use flotilla_spec::AppName;
 
 use super::{
     names,
-    ranking::reaches_as_much,
-    readiness::{Health, NodeReadiness, fixed_ports, has_risen, is_restricted, ports_of},
+    readiness::{Health, NodeReadiness, has_risen, is_restricted, reported_status},
 };
 use crate::{
     cluster::{
         eligibility::may_run,
-        observed::{ObservedBalancer, ObservedNode, ObservedState, Route, app_range},
+        observed::{ImpairedApps, ObservedBalancer, ObservedNode, ObservedState, Route, app_range},
     },
     withdrawal::served_coverage,
 };
@@ -36,6 +35,12 @@ pub(crate) struct LeavingNode<'a> {
 pub(crate) fn lacks_pool(one: &ObservedNode, other: &ObservedNode, app: &AppName) -> bool {
     let (one, other) = (&one.rotation.impaired, &other.rotation.impaired);
     reaches_as_much(other, one, app) && !reaches_as_much(one, other, app)
+}
+
+fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> bool {
+    let is_shared =
+        |pools: &BTreeSet<String>| other.down_pools.get(app).is_some_and(|theirs| pools.is_subset(theirs));
+    other.down.contains(app) || !one.down.contains(app) && one.down_pools.get(app).is_none_or(is_shared)
 }
 
 /// Whether an app has left a node that could still run it with the same ports, as by rebalancing or scaling down.
@@ -58,11 +63,15 @@ impl LeavingNode<'_> {
         blockers
     }
 
-    /// Returns why the node should stay in the balancers before it stops.
+    /// Returns why the node should stay in the balancers before it stops. An app's only replica is handed over first.
     pub(crate) fn stop_blockers(&self) -> Vec<String> {
         self.drain_blockers(|app| {
-            let mut others = self.others().filter(|other| !self.observed.is_lost(*other));
-            others.any(|other| self.fleet.newest_serving_generation(other, app).is_some())
+            let spec = self.fleet.apps.get(app).and_then(|record| self.fleet.serving_spec(record));
+            let may_get = |other| spec.is_some_and(|spec| may_run(self.fleet, spec, other, false));
+            self.others().filter(|other| !self.observed.is_lost(*other)).any(|other| {
+                self.fleet.newest_serving_generation(other, app).is_some()
+                    || self.stays(other) && may_get(other)
+            })
         })
     }
 
@@ -90,7 +99,7 @@ impl LeavingNode<'_> {
             return may_serve.then(|| "it has not reported its apps yet".to_owned());
         };
         let health = self.serving_health(app)?;
-        let (checks, spec) = (&own.rotation.checks, self.fleet.serving_spec(self.fleet.apps.get(app)?)?);
+        let spec = self.fleet.serving_spec(self.fleet.apps.get(app)?)?;
         let to_match = served_coverage(self.fleet, &own.generations, app);
         let ready = || {
             let others = self.others_with(app, health).filter(|(node, _)| is_successor(*node));
@@ -99,63 +108,11 @@ impl LeavingNode<'_> {
                 .filter(|other| served_coverage(self.fleet, &other.generations, app) >= to_match)
                 .filter(|other| !is_restricted(self.fleet, spec) || !lacks_pool(other, own, app))
         };
-        // An app that runs on all nodes does not move, so only checks that have been seen ask for proof.
-        let may_move = is_restricted(self.fleet, spec);
-        let is_unsure = may_move && checks.is_incomplete;
-        let needs_proof = own.rotation.is_polled || is_unsure || (may_move && checks.has_recent);
-        let is_known = |other: &&ObservedNode| {
-            let mut ports = fixed_ports(spec).filter(|port| is_unsure || checks.recent_ports.contains(port));
-            let is_used = other.rotation.is_polled || (other.rotation.has_clients && !own.rotation.is_polled);
-            (is_used || !needs_proof) && ports.all(|port| other.rotation.is_checked_on(port))
-        };
-        let has_all_balancers = |other: &&ObservedNode| {
-            let mut ports = fixed_ports(spec).map(Some).chain([None]);
-            ports.all(|port| other.rotation.checks.sources_on(port) >= checks.sources_on(port))
-        };
-        if ready().filter(is_known).filter(has_all_balancers).any(|other| has_risen(other, app)) {
-            None
-        } else if ready().next().is_none() {
-            Some(format!("no other node serves `{app}` yet"))
-        } else if ready().filter(is_known).any(|other| has_risen(other, app)) {
-            Some(format!("fewer balancers check the other nodes of `{app}` than this one"))
-        } else if ready().any(|other| is_known(&other)) {
-            Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
-        } else if checks.is_incomplete {
-            Some("it has only just started, and may not have seen every balancer".to_owned())
-        } else {
-            Some(format!("no balancer checks or uses another node of `{app}`"))
+        match ready().map(|other| has_risen(other, app)).max() {
+            Some(true) => None,
+            Some(false) => Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet")),
+            None => Some(format!("no other node serves `{app}` yet")),
         }
-    }
-
-    /// Returns why the node should keep a surplus replica: another app keeps its port ready, and a balancer may check
-    /// only that port, so it would keep sending the app's clients.
-    pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
-        let spec = self.fleet.current_spec(self.fleet.apps.get(app)?);
-        // A node that restarts will get the same checks as the others.
-        let own = self.own_report();
-        let others =
-            || self.others().filter(|_| own.is_none()).filter_map(|other| self.observed.recent_report(other));
-        let port = fixed_ports(spec).find(|port| {
-            let mut checks = others().chain(own).map(|report| &report.rotation.checks);
-            self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
-                && checks.any(|it| {
-                    it.is_incomplete || it.recent_ports.contains(port) && !it.placed_apps.contains(app)
-                })
-        })?;
-        let backends = Vec::from_iter((0..spec.listen.len()).map(|entry| names::of_listener(spec, entry)));
-        // Of each managed balancer that has the port or the app: whether the app's own backend is up.
-        let managed = self.balancers_of(app).filter_map(|balancer| {
-            let routes = balancer.routes.as_ref()?;
-            let is_up =
-                |name: &String| routes.get(name).into_iter().flatten().any(|(_, route)| *route == Route::Up);
-            let has_own = backends.iter().any(|[_, own]| is_up(own));
-            (has_own || is_up(&names::of_port(port))).then_some(has_own)
-        });
-        let is_followed = managed.min() == Some(true);
-        let keeps_port = self.fleet.members.get(&self.node)?.wants_traffic();
-        (is_restricted(self.fleet, spec) && keeps_port && !is_followed).then(|| {
-            format!("no balancer checks `{app}` itself on port {port}: run `flotilla balancer export` again")
-        })
     }
 
     /// Returns an app that only this node can answer for, after its drain has taken it out of the balancers.
@@ -203,7 +160,9 @@ impl LeavingNode<'_> {
 
     /// Returns what a successor must match. A node without a target still has error pages, and recovers with it.
     fn serving_health(&self, app: &AppName) -> Option<Health> {
-        NodeReadiness { status: Some(self.own_report()?.into()), ..self.readiness(self.node) }
+        let readiness = self.readiness(self.node);
+        let last = self.own_report()?.into();
+        NodeReadiness { status: readiness.status.or(Some(last)), ..readiness }
             .of_app(app)
             .filter(|health| *health <= Health::Starting)
             .map(|health| health.min(Health::Down))
@@ -281,9 +240,7 @@ impl LeavingNode<'_> {
             let (report, readiness) = (self.observed.recent_report(other)?, self.readiness(other));
             let incomplete = &report.rotation.incomplete_ports;
             let is_complete = incomplete.is_empty()
-                || readiness.listeners(app).iter().all(|listener| {
-                    ports_of(listener.listen(), listener.port).all(|port| !incomplete.contains(&port))
-                });
+                || readiness.ports_of_app(app).iter().all(|port| !incomplete.contains(port));
             (readiness.of_app(app)? <= health && is_complete).then_some((other, report))
         })
     }
@@ -301,7 +258,7 @@ impl LeavingNode<'_> {
     }
 
     fn readiness(&self, node: NodeId) -> NodeReadiness<'_> {
-        NodeReadiness { fleet: self.fleet, node, status: self.observed.recent_report(node).map(Into::into) }
+        NodeReadiness { fleet: self.fleet, node, status: reported_status(self.fleet, self.observed, node) }
     }
 }
 

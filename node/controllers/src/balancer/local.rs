@@ -2,6 +2,7 @@
 //! does not depend on the Raft store.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -15,11 +16,10 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    check_history::SharedChecks,
     pollers::{Check, Pollers},
-    readiness::{Health, NodeReadiness, NodeStatus, fixed_ports, is_restricted},
+    readiness::{Health, NodeReadiness, NodeStatus},
 };
-use crate::cluster::observed::{Checks, Outranked, Rotation, RunningState};
+use crate::cluster::observed::{Advice, Rotation, RunningState};
 
 /// How long a node that has started stays unready while it finds no leader, which would show what it has missed.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -41,7 +41,6 @@ pub struct LocalReadiness {
     pub wants_to_stop: CancellationToken,
     stopping: CancellationToken,
     pub pollers: Pollers,
-    checks: Arc<SharedChecks>,
     delay: Duration,
     history: Mutex<History>,
 }
@@ -75,6 +74,9 @@ struct History {
     /// Whether the node neither starts nor leaves, and when that last changed.
     is_present: bool,
     changed_at: Option<Instant>,
+    /// From the leader's last reply, and when that expires.
+    advice: Arc<Advice>,
+    advised_until: Option<Instant>,
 }
 
 /// What a balancer checks.
@@ -89,7 +91,7 @@ pub enum Subject {
 pub struct Verdict {
     /// `None` if the subject is not served here.
     pub health: Option<Health>,
-    /// What is wrong, also if the subject is ready because no other node would do better; empty otherwise.
+    /// What is wrong, also if the subject is ready because no other node can take its clients; empty otherwise.
     pub reason: String,
 }
 
@@ -97,7 +99,7 @@ pub struct Verdict {
 pub(super) struct Snapshot {
     pub served: LastKnownGood,
     running: RunningState,
-    outranked: Arc<Outranked>,
+    advice: Arc<Advice>,
     is_catching_up: bool,
     is_stopping: bool,
 }
@@ -137,7 +139,7 @@ pub fn parse_port(text: &str) -> Option<PortId> {
 
 impl Verdict {
     pub fn is_ready(&self) -> bool {
-        matches!(self.health, Some(Health::Ready | Health::Challenge))
+        self.health.is_some_and(Health::is_ready)
     }
 
     fn absent(reason: String) -> Self {
@@ -150,12 +152,9 @@ impl LocalReadiness {
         served: watch::Receiver<LastKnownGood>,
         running: watch::Receiver<RunningState>,
         stopping: CancellationToken,
-        checks: Arc<SharedChecks>,
+        delay: Duration,
         start: Start,
     ) -> Self {
-        let delay = checks.lock().delay;
-        // No report is sent during an upgrade, so the last reply before it has to last until the leader is found again.
-        checks.lock().outranked_until = Some(Instant::now() + LEADER_WAIT);
         let started_at = (start == Start::Cold).then(Instant::now);
         let history = History {
             started_at,
@@ -164,6 +163,8 @@ impl LocalReadiness {
             leaderless_at: Instant::now() + LEADER_WAIT,
             is_present: true,
             changed_at: started_at,
+            advice: Arc::default(),
+            advised_until: None,
         };
         Self {
             proxy: None,
@@ -172,7 +173,6 @@ impl LocalReadiness {
             wants_to_stop: CancellationToken::new(),
             stopping,
             pollers: Pollers::new(delay),
-            checks,
             delay,
             history: Mutex::new(history),
         }
@@ -206,16 +206,28 @@ impl LocalReadiness {
     }
 
     pub fn record_check(&self, source: IpAddr, subject: Subject, check: Check) {
-        let (fleet, now) = (self.served.borrow().fleet.clone(), Instant::now());
-        let ports = match &subject {
-            Subject::Node => Vec::new(),
-            Subject::Port(port) | Subject::AppOnPort(_, port) => vec![*port],
-            Subject::App(app) => {
-                fleet.apps.get(app).into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app))).collect()
+        self.pollers.record(source, subject, check, Instant::now());
+    }
+
+    /// Returns how the node serves one app, whatever the others on its ports do.
+    pub fn health_of(&self, app: &AppName) -> Option<Health> {
+        self.snapshot().readiness()?.of_app(app)
+    }
+
+    /// Returns the apps on ports that are out of the load balancers because they are down or outdated.
+    pub(crate) fn unready_apps(&self) -> BTreeSet<AppName> {
+        let snapshot = self.snapshot();
+        let Some(readiness) = snapshot.readiness() else { return BTreeSet::new() };
+        let ports = match &snapshot.advice.replaced {
+            Some(replaced) => replaced.ports.clone(),
+            None => {
+                let down = snapshot.running.impaired.down.iter().flat_map(|app| readiness.ports_of_app(app));
+                let mut ports = BTreeSet::from_iter(down);
+                ports.retain(|port| readiness.of_port(*port) == Some(Health::Down));
+                ports
             }
         };
-        self.checks.lock().record(source.to_canonical(), &ports, now);
-        self.pollers.record(source, subject, check, now);
+        ports.into_iter().filter_map(|port| readiness.apps_on(port)).flatten().cloned().collect()
     }
 
     /// Waits until the health of `subject` satisfies `condition`.
@@ -239,10 +251,15 @@ impl LocalReadiness {
     }
 
     /// Records the leader's reply to a report. What other nodes can do is forgotten after `valid_for`.
-    pub(crate) fn record_reply(&self, leader_index: u64, outranked: Outranked, valid_for: Duration) {
-        self.history().leader_index.get_or_insert(leader_index);
-        let mut checks = self.checks.lock();
-        (checks.outranked, checks.outranked_until) = (Arc::new(outranked), Some(Instant::now() + valid_for));
+    pub(crate) fn record_reply(&self, leader_index: u64, advice: Advice, valid_for: Duration) {
+        let (mut history, now) = (self.history(), Instant::now());
+        history.leader_index.get_or_insert(leader_index);
+        let replaced = history.advice.replaced.as_ref().zip(advice.replaced.as_ref());
+        // A port that returns needs as long to rise as a node that has started.
+        if replaced.is_some_and(|(before, now)| !before.ports.is_subset(&now.ports)) {
+            history.changed_at = Some(now);
+        }
+        (history.advice, history.advised_until) = (Arc::new(advice), Some(now + valid_for));
     }
 
     /// Records that a leader with a quorum has replied to a report.
@@ -256,55 +273,39 @@ impl LocalReadiness {
 
     /// Suspends a drain for `valid_for`, or until a leader replies.
     pub(super) fn presume_needed(&self, valid_for: Duration) {
-        let mut checks = self.checks.lock();
-        let Outranked { is_draining, is_drained, .. } = *checks.outranked;
-        checks.outranked =
-            Arc::new(Outranked { is_needed: true, is_draining, is_drained, ..Outranked::default() });
-        checks.outranked_until = Some(Instant::now() + valid_for);
+        let mut history = self.history();
+        history.advice = Arc::new(Advice { replaced: None, is_needed: true, ..*history.advice });
+        history.advised_until = Some(Instant::now() + valid_for);
     }
 
-    pub(crate) fn outranked(&self) -> Arc<Outranked> {
-        self.checks.lock().outranked(Instant::now())
+    /// What other nodes can do expires. A drain lasts until a leader ends it, as on a node that has applied it.
+    pub(crate) fn advice(&self) -> Arc<Advice> {
+        let mut history = self.history();
+        if history.advised_until.take_if(|until| *until <= Instant::now()).is_some() {
+            history.advice = Arc::new(Advice { replaced: None, is_needed: false, ..*history.advice });
+        }
+        history.advice.clone()
     }
 
     /// Returns what the leader needs to know beside `running`, of which the report must be the same state.
-    /// `quiet_for` is the time since the last client arrived, if any has.
-    pub(crate) fn rotation(&self, running: &RunningState, quiet_for: Option<Duration>) -> Rotation {
+    pub(crate) fn rotation(&self, running: &RunningState) -> Rotation {
         let (snapshot, now) = (self.snapshot_of(running.clone()), Instant::now());
         let is_present =
             snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
-        let fleet = &snapshot.served.fleet;
-        let placed_apps = self.pollers.named_apps(now, |app| {
-            let spec = fleet.current_spec(fleet.apps.get(app)?);
-            // On a port of its own, the check of the port follows the app.
-            let is_shared = |port: &PortId| {
-                fleet
-                    .members
-                    .keys()
-                    .filter_map(|node| fleet.ports.get(&(*node, *port)))
-                    .any(|owners| owners.apps.len() > 1)
-            };
-            is_restricted(fleet, spec).then(|| fixed_ports(spec).filter(is_shared).collect())
-        });
         let mut history = self.history();
         // The first apps of an upgrade load while the old process still serves.
         if is_present != history.is_present && running.applied > 0 {
             (history.is_present, history.changed_at) = (is_present, Some(now));
         }
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < self.delay);
-        let mut checks = self.checks.lock();
-        quiet_for.into_iter().for_each(|quiet_for| checks.record_client(quiet_for, now));
-        let checked_since = checks.checked_since(now);
+        let has_just_changed = history.changed_at.is_some_and(|at| now - at < self.delay);
         Rotation {
             incomplete_ports: running.incomplete_ports.clone(),
             impaired: running.impaired.clone(),
             // Either takes the node out of the managed balancers.
             is_catching_up: snapshot.is_catching_up || self.is_stalled(),
-            has_clients: checks.has_clients(),
-            is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
-            is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
+            may_be_up: is_present || has_just_changed,
+            is_rising: !is_present || has_just_changed,
             wants_to_stop: self.wants_to_stop.is_cancelled(),
-            checks: Arc::new(Checks { placed_apps, ..checks.checks(now) }),
         }
     }
 
@@ -316,11 +317,11 @@ impl LocalReadiness {
     /// The fleet is read after `running`, so it has every generation of the report that is still assigned.
     fn snapshot_of(&self, running: RunningState) -> Snapshot {
         let is_catching_up = self.lag(running.applied) != Lag::None;
-        let outranked = self.outranked();
+        let advice = self.advice();
         Snapshot {
             served: self.served.borrow().clone(),
             running,
-            outranked,
+            advice,
             is_catching_up,
             is_stopping: self.stopping.is_cancelled(),
         }
@@ -354,41 +355,34 @@ impl Snapshot {
             applied: *applied,
             is_catching_up,
             is_stopping,
-            is_needed: self.outranked.is_needed,
+            is_behind: false,
+            is_needed: self.advice.is_needed,
         };
         (*applied > 0).then_some(status)
     }
 
+    fn readiness(&self) -> Option<NodeReadiness<'_>> {
+        let LastKnownGood { identity, fleet } = &self.served;
+        Some(NodeReadiness { fleet, node: identity.node, status: Some(self.status()?) })
+    }
+
     fn evaluate(&self, subject: &Subject) -> Verdict {
-        let Some(status) = self.status() else {
+        let Some(readiness) = self.readiness() else {
             return Verdict::absent("the node is starting and has not loaded all of its apps yet".to_owned());
         };
-        let LastKnownGood { identity, fleet } = &self.served;
-        let readiness = NodeReadiness { fleet, node: identity.node, status: Some(status) };
         let best = match subject {
-            _ if self.outranked.is_drained => Health::Closing,
-            _ if self.outranked.is_draining => Health::Drain,
+            _ if self.advice.is_drained => Health::Closing,
+            _ if self.advice.is_draining => Health::Drain,
             Subject::Node if self.running.awaited.is_some() => Health::Starting,
             Subject::Node | Subject::App(_) | Subject::Port(_) | Subject::AppOnPort(..) => Health::Ready,
         };
         let is_unserved = matches!(subject, Subject::App(app) if self.running.unserved.contains_key(app));
-        let health = readiness.of(subject).filter(|_| !is_unserved).map(|health| health.max(best));
-        let is_outranked = match subject {
-            Subject::Node => self.outranked.node,
-            Subject::App(app) | Subject::AppOnPort(app, _) => self.outranked.apps.contains(app),
-            Subject::Port(port) => self.outranked.ports.contains(port),
+        let found = readiness.evaluate(subject, self.advice.replaced.as_ref()).filter(|_| !is_unserved);
+        let reason = match found {
+            Some((told, own)) if told > own.max(best) => "the node cannot follow the log".to_owned(),
+            Some(_) | None => self.describe(subject, found.map(|(_, own)| own.max(best))),
         };
-        let reason = self.describe(subject, health);
-        match health {
-            Some(health) if health.is_relative() && !is_outranked => {
-                Verdict { health: Some(Health::Ready), reason }
-            }
-            Some(Health::Ready) if is_outranked => Verdict {
-                health: Some(Health::Outdated),
-                reason: format!("{subject} lacks targets or changes that other nodes have"),
-            },
-            Some(_) | None => Verdict { health, reason },
-        }
+        Verdict { health: found.map(|(told, _)| told.max(best)), reason }
     }
 
     fn describe(&self, subject: &Subject, health: Option<Health>) -> String {
@@ -397,10 +391,10 @@ impl Snapshot {
         match (health, subject, drain) {
             (Some(Health::Ready), ..) => String::new(),
             (Some(Health::Challenge), ..) => format!("{subject} is waiting for a certificate"),
-            (Some(Health::Outdated), ..) => format!("{subject} serves an outdated version"),
-            (Some(Health::Down), ..) => {
-                self.unserved(subject).unwrap_or_else(|| format!("{subject} has no available target"))
+            (Some(Health::Outdated), ..) => {
+                self.unserved(subject).unwrap_or_else(|| format!("{subject} serves an outdated version"))
             }
+            (Some(Health::Down), ..) => format!("{subject} has no available target"),
             (Some(Health::Starting), ..) => {
                 let reason = self.running.awaited.unwrap_or("has not caught up with the leader yet");
                 format!("the node is starting and {reason}")
@@ -461,6 +455,8 @@ mod tests {
                 leaderless_at: now,
                 is_present: true,
                 changed_at: None,
+                advice: Arc::default(),
+                advised_until: None,
             };
             assert_eq!(history.lag(7, now + age), expected, "{peer_index} {leader_index:?} {age:?}");
         }

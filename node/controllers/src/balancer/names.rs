@@ -3,7 +3,7 @@
 //! | Name | Nodes |
 //! |---|---|
 //! | `tcp_443`, `udp_53` | those that serve the port, for whichever apps |
-//! | `tcp_443.shop` | those that serve one app on the port |
+//! | `tcp_443.shop` | the same, under the name of one of its apps |
 //! | `tcp_auto.shop`, `tcp_auto2.shop` | those that serve the app, at its first or second port that the fleet allocates |
 //!
 //! App names contain neither `_` nor `.`, so the names are unique.

@@ -1,6 +1,6 @@
 //! Records which load balancers check this node, and how often. Performs no I/O.
 //!
-//! This serves warnings, and lets the proxy recognize their addresses. `check_history` records which ports they check.
+//! This serves warnings, and lets the proxy recognize their addresses. It decides nothing about readiness.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::PortId;
-use flotilla_spec::AppName;
 use tokio::{sync::Notify, time::Instant};
 
 use super::local::Subject;
@@ -109,33 +107,6 @@ impl Pollers {
         slow.into_iter().chain(unknown).collect()
     }
 
-    /// Returns the apps that are checked by name from every address that checks one of their ports. Only checks that came
-    /// three times count. `ports_of` returns `None` for an app that is of no interest.
-    pub(super) fn named_apps(
-        &self,
-        now: Instant,
-        ports_of: impl Fn(&AppName) -> Option<Vec<PortId>>,
-    ) -> BTreeSet<AppName> {
-        let pollers = self.current(now);
-        let (mut apps, mut ports) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, BTreeSet<_>>::new());
-        for ((source, subject), _) in pollers.iter().filter(|(_, poller)| !poller.intervals[1].is_zero()) {
-            match subject {
-                Subject::App(app) | Subject::AppOnPort(app, _) => {
-                    apps.entry(app).or_default().insert(*source)
-                }
-                // No balancer routes datagrams by host.
-                Subject::Port(port) if !port.is_udp => ports.entry(*port).or_default().insert(*source),
-                Subject::Port(_) | Subject::Node => continue,
-            };
-        }
-        apps.retain(|app, sources| {
-            ports_of(app).is_some_and(|own| {
-                own.iter().filter_map(|port| ports.get(port)).all(|all| all.is_subset(sources))
-            })
-        });
-        apps.into_keys().cloned().collect()
-    }
-
     pub(super) fn agent_check_sources(&self, now: Instant) -> BTreeSet<IpAddr> {
         let pollers = self.current(now);
         let agents = pollers.iter().filter(|(_, poller)| poller.check == Check::Agent);
@@ -183,18 +154,6 @@ mod tests {
                 slow.map(|secs| CheckFault::Slow { source: SOURCE, interval: Duration::from_secs(secs) });
             assert_eq!(pollers.faults(now).pop(), slow, "{seconds}");
         }
-    }
-
-    #[test]
-    fn only_repeated_checks_name_an_app() {
-        let (pollers, mut now) = (Pollers::new(Duration::from_secs(5)), Instant::now());
-        let web = AppName::parse("web").unwrap();
-        for expected in [false, false, true] {
-            now += Duration::from_secs(1);
-            pollers.record(SOURCE, Subject::App(web.clone()), Check::Tcp, now);
-            assert_eq!(pollers.named_apps(now, |_| Some(Vec::new())).contains(&web), expected);
-        }
-        assert!(pollers.named_apps(now + SILENCE_MAX * 2, |_| Some(Vec::new())).is_empty());
     }
 
     #[test]

@@ -1,19 +1,19 @@
-//! Decides whether a node should get new sessions of an app or a port. Performs no I/O.
+//! Decides whether a node should get new sessions on a port. Performs no I/O.
 //!
 //! A node evaluates this for its own checks, and the leader for the balancers that it manages, both from the fleet and
-//! the node's report. The result needs neither a leader nor a quorum. Only whether another node would do better does:
-//! the leader finds that in `ranking`, and a node that does not know stays in the balancers.
+//! the node's report. The leader's `advice` adds one bit to two of the states: see [`Health::advised`].
 
 use std::collections::BTreeSet;
 
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps, Replicas};
 
-use super::{leaving::LeavingNode, local::Subject};
+use super::{groups::has_selector, leaving::LeavingNode, local::Subject};
 use crate::{
     certificates::challenge,
     cluster::observed::{
-        GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Readiness, app_range,
+        GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Readiness, Replaced,
+        app_range,
     },
 };
 
@@ -23,10 +23,9 @@ pub enum Health {
     Ready,
     /// An app waits for a certificate, and ACME challenges must reach its port.
     Challenge,
-    /// The node serves a version that has been withdrawn, because the current one cannot take over there. A node also
-    /// reports this for a fault that only the leader can judge.
+    /// The node cannot run the stable version of an app, or cannot follow the log.
     Outdated,
-    /// Clients would get errors.
+    /// No app has a usable target.
     Down,
     /// The node has not finished loading its apps, checking their targets, or applying what it has missed.
     Starting,
@@ -45,6 +44,8 @@ pub(crate) struct NodeStatus<'a> {
     pub applied: u64,
     pub is_catching_up: bool,
     pub is_stopping: bool,
+    /// Whether the node has missed entries of the log and cannot get them. Only the leader knows that.
+    pub is_behind: bool,
     /// Whether the node drains, and must return because its successors have failed.
     pub is_needed: bool,
 }
@@ -78,6 +79,7 @@ impl<'a> From<&'a ObservedNode> for NodeStatus<'a> {
             applied: report.applied_index,
             is_catching_up: report.rotation.is_catching_up,
             is_stopping: report.stopping,
+            is_behind: false,
             is_needed: false,
         }
     }
@@ -100,10 +102,8 @@ pub(crate) fn fixed_ports(spec: &AppSpec) -> impl Iterator<Item = PortId> {
 }
 
 /// Whether an app need not run on all nodes.
-pub(super) fn is_restricted(fleet: &Fleet, spec: &AppSpec) -> bool {
-    fleet.replicas(spec) != Replicas::All
-        || !spec.placement.regions.is_empty()
-        || !spec.placement.require.is_empty()
+pub(crate) fn is_restricted(fleet: &Fleet, spec: &AppSpec) -> bool {
+    fleet.replicas(spec) != Replicas::All || has_selector(spec)
 }
 
 /// Whether the leader gets no reports from a node that is meant to serve, and so places apps without it.
@@ -118,52 +118,113 @@ pub(super) fn has_risen(report: &ObservedNode, app: &AppName) -> bool {
 }
 
 /// Returns the status of a node as the leader sees it; `None` if it has not reported recently.
-pub(super) fn observed_status<'a>(
+pub(crate) fn observed_status<'a>(
     fleet: &Fleet,
     observed: &'a ObservedState,
     node: NodeId,
 ) -> Option<NodeStatus<'a>> {
     let is_needed = LeavingNode { fleet, observed, node }.orphaned_app().is_some();
-    Some(NodeStatus { is_needed, ..observed.recent_report(node)?.into() })
+    Some(NodeStatus { is_needed, ..reported_status(fleet, observed, node)? })
+}
+
+/// Like [`observed_status`], as if no draining node had to return.
+pub(super) fn reported_status<'a>(
+    fleet: &Fleet,
+    observed: &'a ObservedState,
+    node: NodeId,
+) -> Option<NodeStatus<'a>> {
+    let report = observed.recent_report(node)?;
+    let is_behind = observed.live(node).is_none() && report.applied_index < fleet.index;
+    Some(NodeStatus { is_behind, ..report.into() })
+}
+
+/// Whether the apps of a port are down, given for each whether it has targets and whether it can answer. Apps without
+/// targets count only if no app has any.
+fn is_down(apps: impl Iterator<Item = (bool, bool)>) -> bool {
+    let mut best = None;
+    for app in apps {
+        best = best.max(Some(app));
+        if app == (true, true) {
+            break;
+        }
+    }
+    best.is_some_and(|(_, can_answer)| !can_answer)
+}
+
+fn has_targets(report: &GenerationReport) -> bool {
+    report.targets.iter().any(|target| target.dependency.pool().is_some())
 }
 
 impl Health {
-    /// Whether this takes a node out of the balancers only while another node is known to do better.
-    pub(crate) fn is_relative(self) -> bool {
-        matches!(self, Self::Outdated | Self::Down)
+    /// Returns what load balancers are told about this state. `is_replaced` says whether other nodes can take the
+    /// clients, and is `None` without a leader.
+    pub(crate) fn advised(self, is_replaced: Option<bool>) -> Self {
+        match (self, is_replaced) {
+            (Self::Down, Some(false)) | (Self::Outdated, None | Some(false)) => Self::Ready,
+            // The node does not know that it cannot follow the log.
+            (Self::Ready | Self::Challenge, Some(true)) => Self::Outdated,
+            (health, _) => health,
+        }
+    }
+
+    pub(crate) fn is_ready(self) -> bool {
+        self <= Self::Challenge
     }
 }
 
 impl<'a> NodeReadiness<'a> {
-    /// Returns `None` if the node does not serve the subject.
-    pub(super) fn of(&self, subject: &Subject) -> Option<Health> {
-        match subject {
-            Subject::Node => Some(self.of_node()),
-            Subject::App(app) => self.of_app(app),
-            Subject::Port(port) => self.of_port(*port),
-            Subject::AppOnPort(app, port) => self.of_app_on(app, *port),
+    /// Returns what load balancers are told about a subject, and the state behind it; `None` if the node does not serve
+    /// it. An app is as ready as the worst of its ports.
+    pub(crate) fn evaluate(
+        &self,
+        subject: &Subject,
+        replaced: Option<&Replaced>,
+    ) -> Option<(Health, Health)> {
+        let of_port = |port: PortId| {
+            let health = self.of_port(port)?;
+            Some((health.advised(replaced.map(|replaced| replaced.ports.contains(&port))), health))
+        };
+        let (own, ports) = match subject {
+            Subject::Node => {
+                let health = self.of_node();
+                return Some((health.advised(replaced.map(|replaced| replaced.node)), health));
+            }
+            Subject::Port(port) => return of_port(*port),
+            Subject::App(app) => (self.of_app(app)?, self.ports_of_app(app)),
+            Subject::AppOnPort(app, port) => (self.listener_on(app, *port)?.health, vec![*port]),
+        };
+        match own {
+            Health::Ready | Health::Outdated | Health::Down => ports.into_iter().filter_map(of_port).max(),
+            Health::Challenge | Health::Starting | Health::Drain | Health::Closing => Some((own, own)),
         }
     }
 
+    /// Returns the state of a subject before the leader's advice.
+    pub(super) fn of(&self, subject: &Subject) -> Option<Health> {
+        match subject {
+            Subject::Node => Some(self.of_node()),
+            Subject::Port(port) | Subject::AppOnPort(_, port) => self.of_port(*port),
+            Subject::App(app) => {
+                self.ports_of_app(app).into_iter().filter_map(|port| self.of_port(port)).max()
+            }
+        }
+    }
+
+    /// Takes the node for one port with all its apps.
     pub(crate) fn of_node(&self) -> Health {
         let Some(status) = self.status else { return self.absence().unwrap_or(Health::Ready) };
         let ImpairedApps { down, outdated, .. } = status.impaired;
-        let responds = |report: &GenerationReport| report.percent > 0 && report.can_respond;
-        let cannot_start = |app| {
-            let has = |state| status.generations.range(app_range(app)).any(|(_, one)| one.readiness == state);
-            has(Readiness::Rejected) && !has(Readiness::Serving)
-        };
+        let serving = status.generations.iter().filter(|(_, report)| report.percent > 0);
+        let apps = serving.map(|((app, _), report)| (has_targets(report), !down.contains(app)));
         match self.absence() {
             Some(health) => health,
-            // A check that names no port stands for those that are closed too.
-            None if down.iter().any(cannot_start) => Health::Down,
-            None if !down.is_empty() && !status.generations.values().any(|one| responds(one)) => Health::Down,
-            None if !outdated.is_empty() => Health::Outdated,
+            None if !down.is_empty() && is_down(apps) => Health::Down,
+            None if status.is_behind || !outdated.is_empty() => Health::Outdated,
             None => Health::Ready,
         }
     }
 
-    /// Returns `None` if the node does not serve the app.
+    /// Returns how the node serves one app, whatever the others on its ports do; `None` if it does not.
     pub(crate) fn of_app(&self, app: &AppName) -> Option<Health> {
         let served = self.served_listeners(app).iter().map(|listener| listener.health).max();
         // Clients sent to a node without the certificate would fail, and challenges reach the nodes that serve.
@@ -172,41 +233,46 @@ impl<'a> NodeReadiness<'a> {
         served.or_else(|| awaits_certificate().then_some(Health::Challenge))
     }
 
-    /// Returns `None` if the node does not serve the app on this port.
-    pub(crate) fn of_app_on(&self, app: &AppName, port: PortId) -> Option<Health> {
-        let has_port =
-            |listener: &Listener<'_>| ports_of(listener.listen(), listener.port).any(|own| own == port);
-        self.listeners(app).into_iter().find(has_port).map(|listener| listener.health)
-    }
-
     /// Returns `None` if the node serves no app on the port.
     pub(crate) fn of_port(&self, port: PortId) -> Option<Health> {
-        self.combine(port, self.apps_on(port).filter_map(|app| self.of_app_on(app, port)))
+        let apps = self.apps_on(port);
+        let listeners = || apps.into_iter().flatten().filter_map(|app| self.listener_on(app, port));
+        let is_served = |one: &Listener<'_>| one.health <= Health::Down && one.health != Health::Challenge;
+        let health = match self.status {
+            _ if !listeners().any(|one| is_served(&one)) => listeners().map(|one| one.health).min()?,
+            Some(NodeStatus { impaired: ImpairedApps { down, outdated, .. }, is_behind, .. }) => {
+                let answers = listeners().filter(is_served).map(|one| {
+                    let (app, redirects) =
+                        (&one.spec.name, one.listen().redirect_https != RedirectHttps::Off);
+                    let has_targets = self.report(app, one.generation).is_some_and(has_targets);
+                    (has_targets && !redirects, redirects || !down.contains(app))
+                });
+                if !down.is_empty() && is_down(answers) {
+                    Health::Down
+                } else if is_behind || outdated.iter().any(|app| apps.is_some_and(|all| all.contains(app))) {
+                    Health::Outdated
+                } else {
+                    Health::Ready
+                }
+            }
+            None => Health::Ready,
+        };
+        let is_incomplete = self.status.is_some_and(|status| status.incomplete_ports.contains(&port));
+        Some(if is_incomplete { health.max(Health::Starting) } else { health })
     }
 
-    pub(super) fn apps_on(&self, port: PortId) -> impl Iterator<Item = &'a AppName> + use<'a> {
+    pub(crate) fn apps_on(&self, port: PortId) -> Option<&'a BTreeSet<AppName>> {
         // The owners of an HTTP/3 port are recorded under its TCP port.
         let owners = |port| self.fleet.ports.get(&(self.node, port));
-        owners(port).or_else(|| owners(PortId::tcp(port.number))).into_iter().flat_map(|owners| &owners.apps)
+        owners(port).or_else(|| owners(PortId::tcp(port.number))).map(|owners| &owners.apps)
     }
 
-    /// Combines the health of the apps on a port. One that is down or cannot start does not affect the others. One that
-    /// is outdated does, because its old version may let in clients that the current one rejects.
-    pub(crate) fn combine(&self, port: PortId, apps: impl Iterator<Item = Health>) -> Option<Health> {
-        let may_be_outdated = self.status.is_some_and(|status| !status.impaired.outdated.is_empty());
-        let mut best = None;
-        for health in apps {
-            best = Some(best.map_or(health, |best: Health| best.min(health)));
-            if health == Health::Outdated {
-                best = Some(health);
-                break;
-            }
-            if health == Health::Ready && !may_be_outdated {
-                break;
-            }
-        }
-        let is_incomplete = self.status.is_some_and(|status| status.incomplete_ports.contains(&port));
-        best.map(|best| if is_incomplete { best.max(Health::Starting) } else { best })
+    pub(crate) fn ports_of_app(&self, app: &AppName) -> Vec<PortId> {
+        self.served_listeners(app).iter().flat_map(|one| ports_of(one.listen(), one.port)).collect()
+    }
+
+    fn listener_on(&self, app: &AppName, port: PortId) -> Option<Listener<'a>> {
+        self.listeners(app).into_iter().find(|one| ports_of(one.listen(), one.port).any(|own| own == port))
     }
 
     /// Returns the health of everything on a node that starts or leaves; `None` at any other time.
@@ -244,7 +310,8 @@ impl<'a> NodeReadiness<'a> {
         };
         let has_left = self.fleet.newest_serving_generation(self.node, app).is_none() && !is_kept();
         let absence = if has_left { Some(Health::Closing) } else { self.absence() };
-        let is_outdated = self.status.is_some_and(|status| status.impaired.outdated.contains(app));
+        let is_outdated =
+            self.status.is_some_and(|status| status.is_behind || status.impaired.outdated.contains(app));
         let listener = |(entry, (listen, &port)): (usize, (&Listen, &u16))| {
             let health = match absence {
                 Some(health) => health,

@@ -1,6 +1,6 @@
 //! Runs random operations and failures behind a simulated load balancer, and checks where each new connection can end:
 //!
-//! - No voluntary operation costs a request.
+//! - No voluntary operation costs a request, although the load balancer knows only ports.
 //! - A node that starts opens no port with a version that was replaced while it was down.
 //! - After a failure, an app that some node can answer for is reachable again within `balancer_delay` and a bound. If
 //!   none can, clients still reach a node, for its error page. No node gives up a version that works for a newer one that does not.
@@ -24,7 +24,7 @@ use self::{
     front::{Front, Kind},
     node::{Link, Node},
 };
-use super::{desired::desired, leaving::LeavingNode, ranking::outranked, testing::member};
+use super::{advice::advise, desired::desired, leaving::LeavingNode, testing::member};
 use crate::{
     cluster::{
         observed::{NodeLoad, ObservedBalancer, ObservedState},
@@ -32,7 +32,7 @@ use crate::{
     },
     coordinator::{
         liveness,
-        placement::{self, BalancedNodes, LivenessSets, PortLoads},
+        placement::{self, LivenessSets, Moves, Placer},
         plan::{abort_obstacle, plan, simulation::Random},
         traffic_window::BakeWindows,
     },
@@ -51,9 +51,9 @@ const OPERATIONS: u32 = 30;
 const RECOVERY: Duration = Duration::from_secs(9);
 const SESSION: Duration = Duration::from_secs(2);
 const LOST_AFTER: Duration = Duration::from_secs(15);
-/// The last app is placed on some nodes.
-const APPS: [(&str, u16); 3] = [("web", 80), ("blog", 80), ("solo", 81)];
-/// The entry of [`Backends`] for what only a readiness probe of the last app tests.
+/// Only `web` always wants all nodes.
+const APPS: [(&str, u16); 5] = [("web", 80), ("blog", 80), ("solo", 81), ("left", 82), ("right", 82)];
+/// The entry of [`Backends`] for what only a readiness probe of `solo` tests.
 const PROBED: &str = "probed";
 
 /// The targets that are unreachable, from one node or with `None` from all.
@@ -79,6 +79,8 @@ struct Simulation {
     has_failure: bool,
     /// Since when each node can answer for each app, during a failure.
     answering_since: BTreeMap<(NodeId, AppName), Instant>,
+    /// The operator keeps these cordoned until the load balancer has them.
+    unlisted: BTreeSet<NodeId>,
     sequence: u64,
     /// When each node last got a client, whose session takes `SESSION`; `None` if sessions take no time.
     last_clients: Option<BTreeMap<NodeId, Instant>>,
@@ -112,6 +114,7 @@ impl Simulation {
             excused_until: now + Duration::from_secs(3600),
             has_failure: false,
             answering_since: BTreeMap::new(),
+            unlisted: BTreeSet::new(),
             sequence: 0,
             last_clients: None,
             verbose,
@@ -147,7 +150,7 @@ impl Simulation {
 
     /// Does something that an operator may do at any time.
     async fn operate(&mut self) {
-        let (name, id, solo) = (app(self.random.pick(&APPS).0), self.any_node(), app("solo"));
+        let (name, id) = (app(self.random.pick(&APPS).0), self.any_node());
         match self.random.below(15) {
             0..3 => self.deploy(&name),
             3 => {
@@ -155,16 +158,18 @@ impl Simulation {
                 self.apply(Change::Rollback { app: name, to: None, if_version: None, placed });
             }
             4 => self.abort(&name),
-            5 => {
+            5 if name != app("web") => {
                 let replicas = Some(Replicas::Count(self.random.pick(&[1, 2, 3])));
-                self.apply(Change::ScaleApp { app: solo, replicas, if_version: None });
+                self.apply(Change::ScaleApp { app: name, replicas, if_version: None });
             }
             6 if self.nodes.len() < 5 => {
                 let lag = Duration::from_secs(self.random.pick(&[0, 20, 200]));
                 self.join(lag);
             }
             7 => self.drain(id, Duration::from_secs(2)),
-            8 => self.apply(Change::SetAvailability { node: id, availability: Availability::Active }),
+            8 if self.front.has(id) => {
+                self.apply(Change::SetAvailability { node: id, availability: Availability::Active })
+            }
             9 | 10 => self.restart(id).await,
             11 => {
                 for id in Vec::from_iter(self.nodes.keys().copied()) {
@@ -179,14 +184,16 @@ impl Simulation {
     fn drain(&mut self, id: NodeId, quiet: Duration) {
         let fleet = &self.log.fleet;
         let active = fleet.members.iter().filter(|(node, one)| one.wants_traffic() && self.front.has(**node));
-        // The drain of an app's only eligible node stops the app, with a warning.
-        let is_pinned = fleet
-            .generations_of(&app("solo"))
-            .any(|(_, one)| one.spec.placement.regions.contains(&format!("r{id}")));
-        if active.filter(|(node, _)| **node != id).count() >= 2 && !is_pinned {
+        if active.filter(|(node, _)| **node != id).count() >= 2 && !self.is_pinned(id) && self.front.has(id) {
             let deadline = Duration::from_secs(600);
             self.apply(Change::DrainNode { node: id, deadline, quiet, leaves: false, cut: false });
         }
+    }
+
+    /// An app's only eligible node cannot leave without stopping it.
+    fn is_pinned(&self, id: NodeId) -> bool {
+        let mut generations = self.log.fleet.generations_of(&app("solo"));
+        generations.any(|(_, one)| one.spec.placement.regions.contains(&format!("r{id}")))
     }
 
     /// A placed app must not end up only on nodes where its readiness probe has never passed.
@@ -282,32 +289,29 @@ impl Simulation {
 
     /// Stops a node as SIGTERM does, and starts it again, sometimes after a deploy.
     async fn restart(&mut self, id: NodeId) {
-        let has_replica = |this: &Self, name| {
-            let others =
-                this.log.fleet.members.iter().filter(|(node, one)| **node != id && one.wants_traffic());
-            others
-                .into_iter()
-                .any(|(node, _)| this.front.has(*node) && !this.nodes[node].routes(&app(name)).is_empty())
-        };
-        // No stop can spare the clients of an app's only replica, and one that is being scaled down may become that.
-        let solo = self.log.fleet.current_spec(&self.log.fleet.apps[&app("solo")]);
-        let is_alone = (self.log.fleet.replicas(solo) == Replicas::Count(1)
-            || !solo.placement.regions.is_empty())
-            && !self.nodes[&id].routes(&app("solo")).is_empty();
-        if is_alone || !APPS.iter().all(|(name, _)| has_replica(self, name)) {
+        let others = self.log.fleet.members.iter().filter(|(node, _)| **node != id);
+        if self.is_pinned(id) || !others.into_iter().any(|(_, one)| one.availability == Availability::Active)
+        {
             return;
         }
         self.trace(|| format!("node {id} wants to stop"));
+        self.nodes[&id].process.as_ref().unwrap().local.wants_to_stop.cancel();
         let (delay, began_at) = (self.front.delay(), Instant::now());
-        while !(LeavingNode { fleet: &self.log.fleet, observed: &self.observed(), node: id })
-            .stop_blockers()
-            .is_empty()
-        {
-            if began_at.elapsed() > delay + Duration::from_secs(15) {
-                return self.trace(|| "the operator gives up".to_owned());
-            }
-            self.reached.insert("a stop waits");
+        loop {
             self.pass(STEP).await;
+            let observed = self.observed();
+            let blockers =
+                LeavingNode { fleet: &self.log.fleet, observed: &observed, node: id }.stop_blockers();
+            let Some(blocker) = blockers.first() else { break };
+            assert!(
+                began_at.elapsed() < delay * 2 + Duration::from_secs(60),
+                "node {id} cannot stop: {blocker}"
+            );
+            self.reached.insert(if blocker.contains("serves") {
+                "a stop hands over"
+            } else {
+                "a stop waits"
+            });
         }
         self.trace(|| format!("node {id} stops"));
         self.nodes[&id].process.as_ref().unwrap().stopping.cancel();
@@ -353,14 +357,11 @@ impl Simulation {
     fn deploy(&mut self, name: &AppName) {
         let port = APPS.iter().find(|(one, _)| *one == name.as_str()).unwrap().1;
         let mut placement = String::new();
-        if port == 81 {
-            // Without checks, nothing can show that a balancer has a node to which a user moves an app.
-            let is_known = |node: &NodeId| self.front.kind != Kind::Unchecked || self.front.has(*node);
-            let zones: Vec<_> = self.nodes.keys().copied().filter(is_known).collect();
-            placement = match self.random.chance(40) {
-                true => format!(r#""replicas":1,"regions":["r{}"]"#, self.random.pick(&zones)),
-                false => format!(r#""replicas":{}"#, self.random.pick(&[1, 2])),
-            };
+        if port == 81 && self.random.chance(40) {
+            let zones: Vec<_> = self.nodes.keys().copied().filter(|node| self.front.has(*node)).collect();
+            placement = format!(r#""replicas":1,"regions":["r{}"]"#, self.random.pick(&zones));
+        } else if port != 80 || *name == app("blog") && self.random.chance(50) {
+            placement = format!(r#""replicas":{}"#, self.random.pick(&[1, 2]));
         }
         let strategy =
             self.random.pick(&[r#""steps":[100]"#, r#""steps":[50,100]"#, r#""strategy":"all_at_once""#]);
@@ -379,16 +380,8 @@ impl Simulation {
     }
 
     fn place(&self, spec: &AppSpec) -> Vec<NodeId> {
-        let (fleet, observed) = (&self.log.fleet, self.observed());
-        let (live, lost) = (&observed.live_members(fleet), &observed.lost_members(fleet));
-        let nodes = LivenessSets { live, lost, balanced: &BalancedNodes::of(&observed) };
-        placement::place_among(
-            fleet,
-            spec,
-            &placement::nodes_of(fleet, &spec.name),
-            nodes,
-            &PortLoads::of(fleet),
-        )
+        let nodes = LivenessSets::of(&self.log.fleet, &self.observed());
+        Placer::new(&self.log.fleet, nodes, [spec]).place_version(spec, BTreeSet::new())
     }
 
     fn join(&mut self, lag: Duration) {
@@ -406,6 +399,10 @@ impl Simulation {
         let member = flotilla_raft_store::Member { region, ..(*self.log.fleet.members[&id]).clone() };
         self.log.apply(Change::UpdateMember { node: id, member }).unwrap();
         self.front.listed_at.insert(id, Instant::now() + lag);
+        if !self.front.has(id) {
+            self.apply(Change::SetAvailability { node: id, availability: Availability::Cordoned });
+            self.unlisted.insert(id);
+        }
         self.nodes.entry(id).or_default().start(id, self.front.delay(), &self.log.fleet);
     }
 
@@ -414,10 +411,18 @@ impl Simulation {
         while Instant::now() < until {
             tokio::time::advance(STEP).await;
             self.log.advance_time(STEP);
+            for node in Vec::from_iter(self.unlisted.extract_if(.., |node| self.front.has(*node))) {
+                self.apply(Change::SetAvailability { node, availability: Availability::Active });
+            }
             self.step_nodes();
             self.coordinate();
             let observed = self.observed();
-            self.front.step(&self.nodes, &[80, 81], || desired(&self.log.fleet, &observed), &mut self.random);
+            self.front.step(
+                &self.nodes,
+                &[80, 81, 82],
+                || desired(&self.log.fleet, &observed),
+                &mut self.random,
+            );
             APPS.iter().for_each(|&(name, port)| self.send_requests(&app(name), port));
         }
     }
@@ -449,7 +454,7 @@ impl Simulation {
                 load: Arc::new(NodeLoad { quiet_for, ..NodeLoad::default() }),
                 stopping: process.stopping.is_cancelled(),
                 disk: Default::default(),
-                rotation: process.local.rotation(&running, process.has_clients.then_some(Duration::ZERO)),
+                rotation: process.local.rotation(&running),
                 extensions: Arc::default(),
                 stats: process.stats.clone(),
                 generations: GenerationReports::Full(running.generations),
@@ -458,10 +463,11 @@ impl Simulation {
                 self.reached.insert("a node keeps an old version");
             }
             self.reports.insert(id, report, Instant::now());
-            let outranked = outranked(&fleet, &self.observed(), id);
-            self.reached.extend(outranked.node.then_some("a node is outranked"));
-            self.reached.extend(outranked.is_needed.then_some("a draining node returns"));
-            self.nodes[&id].process.as_ref().unwrap().local.record_reply(fleet.index, outranked, STEP * 6);
+            let advice = advise(&fleet, &self.observed(), id);
+            let is_replaced = advice.replaced.as_ref().is_some_and(|replaced| !replaced.ports.is_empty());
+            self.reached.extend(is_replaced.then_some("a node is replaced"));
+            self.reached.extend(advice.is_needed.then_some("a draining node returns"));
+            self.nodes[&id].process.as_ref().unwrap().local.record_reply(fleet.index, advice, STEP * 6);
         }
     }
 
@@ -470,18 +476,19 @@ impl Simulation {
         observed.windows = self.windows.update(&fleet, fleet.apps.keys(), &observed.reports, now);
         let plan = plan(&fleet, &observed, now);
         let waits = plan.waiting.iter().map(|waiting| waiting.display(&fleet).to_string());
-        self.reached.extend(waits.filter(|text| text.contains("no balancer checks")).map(|_| "a move waits"));
+        self.reached.extend(waits.filter(|text| text.contains("keeps the app")).map(|_| "a move waits"));
         let mut commands = plan.commands;
-        if commands.is_empty() && now.0.is_multiple_of(5_000) {
-            let (live, lost) = (&observed.live_members(&fleet), &observed.lost_members(&fleet));
-            commands = placement::rebalance(
-                &fleet,
-                LivenessSets { live, lost, balanced: &BalancedNodes::of(&observed) },
-            );
+        if commands.is_empty()
+            && now.0.is_multiple_of(5_000)
+            && let Moves::Begin(moves) =
+                placement::rebalance(&fleet, &LivenessSets::of(&fleet, &observed), |_, _| true)
+        {
+            commands = moves;
         }
         for transition in commands.into_iter().chain(liveness::transitions(&fleet, &observed, 0)) {
             self.reached.extend(match &transition {
                 Transition::RollBack { reason, .. } if reason.contains("5xx") => Some("the gate rolls back"),
+                Transition::Adopt { .. } => Some("a failed version stays"),
                 _ => None,
             });
             self.apply(Change::Coordinate { term: fleet.cluster.controller.term, transition });
@@ -566,9 +573,9 @@ impl Simulation {
         };
         let any =
             |test: &dyn Fn(&NodeId) -> bool| self.nodes.keys().any(|id| has_long_served(id) && test(id));
-        // One app does not take a port from the others, and a node that is cut off cannot know that others do better.
+        // One app does not take a port from the others.
         let is_exact = port == 81 && self.front.kind != Kind::Unchecked;
-        let is_useless = |id: &NodeId| !answers(id) && self.nodes[id].link == Link::Whole;
+        let is_useless = |id: &NodeId| !answers(id);
         let has_answered_for = |delays: u32| {
             any(&|id| {
                 let since = self.answering_since.get(&(*id, name.clone()));
@@ -641,7 +648,7 @@ fn no_operation_costs_a_request_behind_any_balancer() {
         outcome.map_or_else(|_| failed.push(seed), |paths| reached.extend(paths));
     }
     assert!(failed.is_empty(), "run again with SEED set to one of {failed:?}");
-    assert_eq!(reached.len(), 8, "the runs reached only {reached:?}");
+    assert_eq!(reached.len(), 10, "the runs reached only {reached:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -659,7 +666,7 @@ async fn a_drain_costs_no_request_beside_a_new_app_or_failing_probes() {
         } else {
             this.deploy(&app("solo"));
         }
-        this.deploy(&app("blog"));
+        ["blog", "left", "right"].into_iter().for_each(|name| this.deploy(&app(name)));
         this.pass(RECOVERY).await;
         this.excuse();
         this.pass(settled + STEP * 4).await;
@@ -676,38 +683,9 @@ async fn a_drain_cuts_no_short_session_even_if_the_balancer_keeps_sending() {
         this.last_clients = Some(BTreeMap::new());
         this.pass(this.front.delay() * 3).await;
         let node = *this.nodes.iter().find(|(_, one)| one.routes(&app("solo")).is_empty()).unwrap().0;
-        let deadline = SESSION * 5;
+        let deadline = SESSION * 5 + this.front.delay();
         this.apply(Change::DrainNode { node, deadline, quiet: SESSION, leaves: false, cut: false });
         this.pass(deadline + (this.front.delay() + RECOVERY) * 2).await;
         assert_eq!(this.log.fleet.members[&node].drain.unwrap().phase, DrainPhase::Empty, "seed {seed}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_command_takes_an_app_from_a_node_whose_shared_port_still_gets_its_clients() {
-    for seed in 0..SEEDS {
-        let (mut this, blog) = (Simulation::with_apps(seed, false).await, app("blog"));
-        if !matches!(this.front.kind, Kind::Polling { .. }) {
-            continue;
-        }
-        this.faulty.clear();
-        this.pass(this.front.delay() * 3).await;
-        let mut spec = AppSpec::clone(&this.log.fleet.apps[&blog].spec);
-        spec.placement.replicas = Replicas::Count(1);
-        let (replicas, placed) = (Some(spec.placement.replicas), this.place(&spec));
-        this.apply(match seed % 3 {
-            0 => Change::ScaleApp { app: blog.clone(), replicas, if_version: None },
-            _ => Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] },
-        });
-        // A restore does this.
-        if seed % 3 == 1 {
-            this.apply(Change::Steer {
-                app: blog,
-                if_version: None,
-                steer: RolloutAction::Promote { full: true },
-            });
-        }
-        this.pass((this.front.delay() + RECOVERY) * 2).await;
-        assert!(this.reached.contains("a move waits"), "seed {seed}");
     }
 }

@@ -11,17 +11,17 @@ use flotilla_spec::AppName;
 use tokio::sync::{Notify, watch};
 
 use super::{
+    advice::advise,
     desired::Services,
     envoy::XdsSubscribers,
     leaving::{LeavingNode, truncate_reasons},
     local::LocalReadiness,
-    ranking,
     status::{BalancerStatuses, ObservedServerState},
     sync::LocalSyncer,
 };
 use crate::{
     cluster::{
-        observed::{self, ObservedBalancer, Outranked, Rotation},
+        observed::{self, Advice, ObservedBalancer, Replaced, Rotation},
         reports::Reports,
     },
     config::Config,
@@ -72,7 +72,7 @@ impl Balancers {
             statuses: BalancerStatuses::default(),
             services: watch::Sender::default(),
             subscribed: Notify::new(),
-            local_syncer: LocalSyncer::new(config.nginx.clone()),
+            local_syncer: LocalSyncer::default(),
             xds_subscribers: XdsSubscribers::default(),
             presumed: watch::Sender::default(),
             local,
@@ -112,15 +112,17 @@ impl Balancers {
         truncate_reasons(blockers)
     }
 
-    /// Compares `node`, which has reported `rotation`, with the others.
-    pub fn outranked(&self, node: NodeId, rotation: &Rotation) -> Outranked {
+    /// Returns the leader's part of the readiness of `node`, which has reported `rotation`.
+    pub fn advice(&self, node: NodeId, rotation: &Rotation) -> Advice {
         let fleet = self.replica.fleet();
         let drains =
             fleet.members.get(&node).and_then(|one| one.drain).is_some_and(|one| !one.phase.is_over());
-        let may_differ =
-            drains || rotation.impaired != observed::ImpairedApps::default() || self.reports.is_stuck(node);
-        let observed = may_differ.then(|| self.reports.observed_if_leader()).flatten();
-        observed.map_or_else(Outranked::default, |all| ranking::outranked(&fleet, &all, node))
+        let is_impaired = !rotation.impaired.down.is_empty() || !rotation.impaired.outdated.is_empty();
+        let is_special = drains || is_impaired || self.reports.is_stuck(node);
+        match is_special.then(|| self.reports.observed_if_leader()).flatten() {
+            Some(observed) => advise(&fleet, &observed, node),
+            None => Advice { replaced: Some(Replaced::default()), ..Advice::default() },
+        }
     }
 
     /// Whether all managed balancers have stopped sending new sessions to `node`. Always false on a Raft follower.

@@ -1,7 +1,7 @@
 //! Updates external load balancers from this node, either as the leader or at the leader's request.
 //!
-//! Some load balancers can be updated from only one host: nginx, and those that are controlled through a Unix socket.
-//! The leader delegates their updates to the node on that host. That node rejects a request whose Raft term is older
+//! An HAProxy that is controlled through a Unix socket can be updated from only one host.
+//! The leader delegates its updates to the node on that host. That node rejects a request whose Raft term is older
 //! than the latest it has seen, because a former leader may still have a request in flight.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
 use tokio::sync::Mutex;
 
-use super::{convert, desired::Service, haproxy, nginx, status::SyncOutcome};
-use crate::{config::NginxConfig, raft::replica::Replica};
+use super::{convert, desired::Service, haproxy, status::SyncOutcome};
+use crate::raft::replica::Replica;
 
 /// Why an update of an external load balancer's backends did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ pub enum SyncError {
     Failed(String),
 }
 
+#[derive(Default)]
 pub struct LocalSyncer {
-    nginx: Option<NginxConfig>,
     balancers: Mutex<BTreeMap<String, Arc<Mutex<SyncState>>>>,
 }
 
@@ -36,8 +36,6 @@ struct SyncState {
     /// The settings under which `haproxy` was gathered.
     settings: Option<Balancer>,
     haproxy: haproxy::Memory,
-    /// The generated upstream configuration that the local nginx, used as an external load balancer, last loaded.
-    loaded: Option<nginx::LoadedConfig>,
 }
 
 /// By what right a node updates a balancer.
@@ -53,10 +51,6 @@ pub enum Authority {
 }
 
 impl LocalSyncer {
-    pub fn new(nginx: Option<NginxConfig>) -> Self {
-        Self { nginx, balancers: Mutex::default() }
-    }
-
     pub async fn reconcile(
         &self,
         fleet: &Fleet,
@@ -84,12 +78,10 @@ impl LocalSyncer {
                 let target = haproxy::Target { settings, authority, members: &members };
                 haproxy::reconcile(target, &mut state.haproxy, services).await.map_err(SyncError::Failed)
             }
-            BalancerKind::Nginx { .. } => {
-                let missing = "this node has no [nginx] in its node.toml";
-                let config = self.nginx.as_ref().ok_or_else(|| SyncError::Failed(missing.to_owned()))?;
-                nginx::reconcile(config, &mut state.loaded, services).await.map_err(SyncError::Failed)
-            }
-            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {
+            BalancerKind::Nginx { .. }
+            | BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. }
+            | BalancerKind::Envoy { .. } => {
                 Err(SyncError::Failed("this kind of balancer does not support pushed updates".to_owned()))
             }
         }

@@ -73,6 +73,12 @@ impl Scenario {
         self.observed.reports.get_mut(&node).unwrap()
     }
 
+    pub(crate) fn label(&mut self, node: NodeId, key: &str, value: &str) {
+        let labels = [(key.to_owned(), value.to_owned())].into();
+        let member = Member { labels, ..Member::clone(&self.log.fleet.members[&node]) };
+        self.log.apply(Change::UpdateMember { node, member }).unwrap();
+    }
+
     pub(crate) fn fail_targets(&mut self, node: NodeId, name: &str) {
         let generations = &mut self.report(node).generations;
         for key in generations.clone().keys().filter(|(of, _)| of.as_str() == name) {

@@ -10,7 +10,19 @@ use std::{
 
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, Haproxy, Member};
 
+use super::groups::Selection;
+
+pub(super) const NO_NGINX: &str =
+    "the fleet does not update nginx: run `flotilla balancer export nginx --watch --exec` beside it instead";
+
+/// Checks what changes of the apps or the nodes can break later.
+pub fn check_fit(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
+    Selection::of(balancer).check(fleet)?;
+    super::clients::check_balancer(fleet, balancer)
+}
+
 pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
+    check_fit(fleet, balancer)?;
     if let Some(port) = balancer.kind.port() {
         let taken = |member: &Arc<Member>| {
             let setting = conflicting_setting(member, &balancer.kind, port)?;
@@ -28,9 +40,8 @@ pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
         BalancerKind::Envoy { admin, .. } => {
             admin.iter().try_for_each(|address| check_address(address, "10.0.0.9:9901").map(drop))
         }
-        BalancerKind::Nginx { .. } | BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {
-            Ok(())
-        }
+        BalancerKind::Nginx { .. } => Err(NO_NGINX.to_owned()),
+        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => Ok(()),
     }
 }
 

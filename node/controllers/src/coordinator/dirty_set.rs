@@ -12,7 +12,14 @@ use flotilla_raft_store::{Availability, Fleet, NodeId};
 use flotilla_spec::{AppName, Replicas};
 use imbl::ordmap::DiffItem;
 
-use crate::cluster::observed::{Generations, ObservedState};
+use super::placement::{LivenessSets, nodes_of};
+use crate::{
+    balancer::{
+        groups::{apps_on, selector},
+        readiness::fixed_ports,
+    },
+    cluster::observed::{Generations, ObservedState},
+};
 
 #[derive(Default)]
 pub(crate) struct DirtySet {
@@ -31,21 +38,18 @@ struct Round {
     active: BTreeSet<AppName>,
 }
 
-/// Which nodes are live, and which have been down long enough to count as lost. Any change makes the rollout
-/// coordinator replan all apps.
+/// Any change of this makes the rollout coordinator replan all apps.
 #[derive(PartialEq)]
 struct Liveness {
     grace_period_elapsed: bool,
-    live: BTreeSet<NodeId>,
-    lost: BTreeSet<NodeId>,
+    nodes: LivenessSets,
 }
 
 impl Round {
     fn new(fleet: Arc<Fleet>, observed: &ObservedState) -> Self {
         let liveness = Liveness {
             grace_period_elapsed: observed.grace_period_elapsed(),
-            live: observed.live_members(&fleet),
-            lost: observed.lost_members(&fleet),
+            nodes: LivenessSets::of(&fleet, observed),
         };
         let reports = observed.reports.iter().map(|(node, report)| (*node, report.generations.clone()));
         Self { fleet, reports: reports.collect(), liveness, active: BTreeSet::new() }
@@ -59,7 +63,8 @@ impl Round {
         }
         let mut names = self.fleet.apps_changed_since(&previous.fleet);
         if !names.is_empty() {
-            names.extend(absent_from_cordoned(&self.fleet).cloned());
+            let followers = followers([&previous.fleet, &self.fleet], &names);
+            names.extend(followers.into_iter().chain(absent_from_cordoned(&self.fleet)).cloned());
         }
         names.extend(previous.active.iter().cloned());
         let empty = Generations::new();
@@ -73,6 +78,28 @@ impl Round {
         }
         Some(names)
     }
+}
+
+/// Returns the apps with a number of replicas that share a port with an app whose placement has changed.
+fn followers<'a>(fleets: [&'a Fleet; 2], changed: &BTreeSet<AppName>) -> Vec<&'a AppName> {
+    let footprint = |fleet: &'a Fleet, app: &AppName| {
+        let specs = fleet.live_app(app).into_iter().flat_map(|app| fleet.specs_in_use(app));
+        let demands =
+            specs.flat_map(|spec| fixed_ports(spec).map(|port| (port, selector(spec), fleet.replicas(spec))));
+        let mut demands = Vec::from_iter(demands);
+        demands.dedup();
+        (demands, nodes_of(fleet, app))
+    };
+    let footprints = changed.iter().map(|app| fleets.map(|fleet| footprint(fleet, app)));
+    let demands =
+        footprints.filter(|[before, after]| before != after).flatten().flat_map(|(demands, _)| demands);
+    let (ports, fleet) = (BTreeSet::from_iter(demands.map(|(port, ..)| port)), fleets[1]);
+    let is_counted = |app: &&AppName| {
+        fleet
+            .live_app(app)
+            .is_ok_and(|app| fleet.specs_in_use(app).any(|spec| fleet.replicas(spec) != Replicas::All))
+    };
+    ports.into_iter().flat_map(|port| apps_on(fleet, port)).filter(is_counted).collect()
 }
 
 /// Returns the apps that a cordoned node gets as soon as the other apps on its ports allow it.

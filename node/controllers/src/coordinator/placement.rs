@@ -1,95 +1,168 @@
 //! Chooses the nodes that run an app. Performs no I/O: it takes the cluster state and returns nodes.
 //!
-//! Stability takes priority over balance. A node keeps an app as long as the node stays eligible, even during a
-//! restart, because moving an app drops connections. A new replica goes to the failure domain with the fewest replicas
-//! of the app, and there to the node with the lowest load for its weight. Placement is idempotent.
+//! A load balancer sends a node the clients of every app on a port. So apps that share ports are placed as one [`Unit`],
+//! on as many nodes as the most demanding of them needs in each group (see `balancer::groups`).
+//!
+//! Stability takes priority over balance. A node keeps a unit as long as the node stays eligible, even during a
+//! restart, because moving it drops connections. A new replica goes to the failure domain with the fewest replicas,
+//! and there to the node with the lowest load for its weight. Placement is idempotent.
 //!
 //! A node that has been down for longer than a grace period no longer counts as a replica, and another node replaces
-//! it. If it returns, the app has one replica too many. The app is then removed from the node that [`place_among`]
-//! would have chosen last: the most loaded node in the zone with the most replicas, which is usually the replacement.
+//! it. If it returns, there is one replica too many. That is removed from the node that would have been chosen last: the
+//! most loaded node in the zone with the most replicas, which is usually the replacement.
 
 use std::{
-    cell::OnceCell,
+    cell::{OnceCell, RefCell},
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
 };
 
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, Member, NodeId, PortId};
-use flotilla_spec::{AppName, AppSpec, Replicas, Spread};
+use flotilla_spec::{AppName, AppSpec, Replicas};
 use imbl::OrdMap;
 
 mod rebalance;
+mod unit;
 
-pub(crate) use rebalance::{TriedMoves, rebalance};
+pub(crate) use rebalance::TriedMoves;
+pub use rebalance::{Moves, rebalance};
+use unit::Unit;
 
 pub use crate::cluster::eligibility::{is_eligible, may_run};
-use crate::{balancer::readiness::fixed_ports, cluster::observed::ObservedState};
+use crate::{
+    balancer::{groups::by_port, readiness::fixed_ports},
+    cluster::observed::ObservedState,
+};
 
-/// The nodes that are live, and those that have been down long enough for their app replicas to be replaced (lost). A
-/// node in neither set is temporarily down.
-#[derive(Clone, Copy)]
-pub struct LivenessSets<'a> {
-    /// Nodes that are currently sending status reports to the leader. Any other node keeps its apps, but new apps are
-    /// placed on it only as a last resort.
-    pub live: &'a BTreeSet<NodeId>,
-    /// Nodes that have been down long enough for their replicas to be replaced.
-    pub lost: &'a BTreeSet<NodeId>,
-    pub balanced: &'a BalancedNodes,
-}
-
-/// The nodes that the external load balancers are known to have.
+/// Which nodes can take apps. One that is neither live nor lost is temporarily down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BalancedNodes {
-    /// Those that a balancer checks. All nodes are, if the fleet manages a balancer and none polls.
-    pub checked: BTreeSet<NodeId>,
-    /// Those that a balancer checks, or if there are none, those that clients have reached. A node without an app gets
-    /// no clients, so this says nothing about where to add one.
-    pub used: BTreeSet<NodeId>,
-    /// The nodes that are checked on each port, by as many balancers as most are. Different balancers may have different nodes.
-    pub by_port: BTreeMap<PortId, BTreeSet<NodeId>>,
+pub struct LivenessSets {
+    /// Nodes that report to the leader and stay. Any other node keeps its apps, but gets new ones only as a last resort.
+    pub live: BTreeSet<NodeId>,
+    /// Nodes that have been down long enough for their replicas to be replaced.
+    pub lost: BTreeSet<NodeId>,
+    /// Nodes that are shutting down. They hand over what no other node has.
+    pub stopping: BTreeSet<NodeId>,
 }
 
-impl BalancedNodes {
-    pub fn of(observed: &ObservedState) -> Self {
-        let nodes =
-            || observed.reports.keys().filter_map(|node| Some((*node, observed.recent_report(*node)?)));
-        let mut checked: BTreeSet<NodeId> =
-            nodes().filter(|(_, report)| report.rotation.is_polled).map(|(node, _)| node).collect();
-        if checked.is_empty() && observed.balancers.iter().any(|balancer| balancer.routes.is_some()) {
-            checked = nodes().map(|(node, _)| node).collect();
-        }
-        let with_clients = || nodes().filter(|(_, report)| report.rotation.has_clients).map(|(node, _)| node);
-        let mut sources = BTreeMap::<_, Vec<_>>::new();
-        for (node, checks) in nodes().map(|(node, report)| (node, &report.rotation.checks)) {
-            for &port in &checks.current_ports {
-                let count = checks.sources_on(Some(port)).max(checks.sources_on(None));
-                sources.entry(port).or_default().push((count, node));
-            }
-        }
-        // With the maximum, one more monitor on a node would draw all apps to it.
-        let with_median = |(port, mut nodes): (PortId, Vec<(u32, NodeId)>)| {
-            nodes.sort_unstable();
-            let median = nodes[nodes.len() / 2].0;
-            (port, nodes.into_iter().filter(|(count, _)| *count >= median).map(|(_, node)| node).collect())
+impl LivenessSets {
+    pub fn of(fleet: &Fleet, observed: &ObservedState) -> Self {
+        let is_stopping = |node: &NodeId| {
+            observed
+                .recent_report(*node)
+                .is_some_and(|report| report.stopping || report.rotation.wants_to_stop)
         };
-        let by_port = sources.into_iter().map(with_median).collect();
-        Self {
-            used: if checked.is_empty() { with_clients().collect() } else { checked.clone() },
-            checked,
-            by_port,
-        }
+        let (stopping, live) = observed.live_members(fleet).into_iter().partition(is_stopping);
+        Self { live, lost: observed.lost_members(fleet), stopping }
+    }
+}
+
+/// Places apps one after another, and accounts for the load that the earlier ones add.
+pub struct Placer<'a> {
+    fleet: &'a Fleet,
+    pub nodes: LivenessSets,
+    /// Specs that are about to be stored.
+    incoming: BTreeMap<PortId, Vec<&'a AppSpec>>,
+    loads: RefCell<PortLoads>,
+    shared: RefCell<BTreeMap<PortId, Rc<SharedPorts>>>,
+}
+
+/// The placement of several apps that ports link.
+pub(crate) struct SharedPorts {
+    pub(crate) unit: Unit,
+    /// The nodes that are to have the ports.
+    pub(crate) nodes: BTreeSet<NodeId>,
+}
+
+impl<'a> Placer<'a> {
+    pub fn new(
+        fleet: &'a Fleet,
+        nodes: LivenessSets,
+        incoming: impl IntoIterator<Item = &'a AppSpec>,
+    ) -> Self {
+        let (loads, shared) = (RefCell::new(PortLoads::of(fleet)), RefCell::default());
+        Self { fleet, nodes, incoming: by_port(incoming), loads, shared }
     }
 
-    /// Whether a port of an app is checked on some nodes, but not on this one.
-    fn lacks_port(&self, node: NodeId, spec: &AppSpec) -> bool {
-        fixed_ports(spec).any(|port| self.by_port.get(&port).is_some_and(|nodes| !nodes.contains(&node)))
+    /// Returns the nodes for a new version of an app. If it runs nowhere yet, the `preferred` ones are chosen first.
+    pub fn place_version(&self, spec: &AppSpec, preferred: BTreeSet<NodeId>) -> Vec<NodeId> {
+        let current = Some(nodes_of(self.fleet, &spec.name)).filter(|nodes| !nodes.is_empty());
+        let kept = current.unwrap_or(preferred);
+        let mut placed = self.place(spec, &kept);
+        // A node that is about to give up a shared port still gets its clients.
+        let held = self.shared(spec).map(|shared| shared.unit.nodes()).unwrap_or_default();
+        placed
+            .extend(held.difference(&self.nodes.lost).filter(|node| may_run(self.fleet, spec, **node, true)));
+        if placed.is_empty() {
+            // A lost node is better than none.
+            placed = self.place_alone(spec, &kept, &LivenessSets::default());
+        }
+        placed.into_iter().collect()
+    }
+
+    /// Returns the nodes that an app should run on. `current` holds those that run it now.
+    pub(crate) fn place(&self, spec: &AppSpec, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let Some(shared) = self.shared(spec) else { return self.place_alone(spec, current, &self.nodes) };
+        let nodes = shared.nodes.iter().copied();
+        nodes.filter(|node| may_run(self.fleet, spec, *node, current.contains(node))).collect()
+    }
+
+    /// Like [`Self::place`], for an app that runs on all nodes or has ports of its own.
+    pub(crate) fn place_alone(
+        &self,
+        spec: &AppSpec,
+        current: &BTreeSet<NodeId>,
+        nodes: &LivenessSets,
+    ) -> BTreeSet<NodeId> {
+        if self.fleet.replicas(spec) != Replicas::All {
+            return self.choose(&Unit::alone(self.fleet, spec, current), nodes);
+        }
+        let members = self.fleet.members.keys().copied().filter(|node| !nodes.lost.contains(node));
+        let all = BTreeSet::from_iter(
+            members.filter(|node| may_run(self.fleet, spec, *node, current.contains(node))),
+        );
+        all.difference(current).for_each(|node| self.loads.borrow_mut().add(*node, port_count(spec)));
+        all
+    }
+
+    /// Returns `None` if the app's nodes do not depend on other apps.
+    pub(crate) fn shared(&self, spec: &AppSpec) -> Option<Rc<SharedPorts>> {
+        if self.fleet.replicas(spec) == Replicas::All {
+            return None;
+        }
+        if let Some(known) = fixed_ports(spec).find_map(|port| self.shared.borrow().get(&port).cloned()) {
+            return Some(known);
+        }
+        let (unit, ports) = Unit::linked_to(self.fleet, spec, &self.incoming)?;
+        let shared = Rc::new(SharedPorts { nodes: self.choose(&unit, &self.nodes), unit });
+        self.shared.borrow_mut().extend(ports.into_iter().map(|port| (port, shared.clone())));
+        Some(shared)
+    }
+
+    fn choose(&self, unit: &Unit, nodes: &LivenessSets) -> BTreeSet<NodeId> {
+        let mut all = BTreeSet::new();
+        for (eligible, count) in unit.groups(self.fleet, &nodes.lost) {
+            let mut chosen =
+                BTreeSet::from_iter(unit.nodes().into_iter().filter(|node| eligible.contains_key(node)));
+            if chosen.is_subset(&nodes.stopping) && eligible.keys().any(|node| nodes.live.contains(node)) {
+                chosen.clear();
+            }
+            let loads = self.loads.borrow();
+            NodeRanker { unit, eligible: &eligible, live: &nodes.live, loads: &loads }
+                .resize(&mut chosen, count);
+            all.append(&mut chosen);
+        }
+        all.difference(&unit.nodes()).for_each(|node| self.loads.borrow_mut().add(*node, unit.port_count()));
+        all
     }
 }
 
 /// Number of app listening ports assigned to each node, including planned ones. It measures a node's load when apps are
 /// placed on nodes.
 #[derive(Clone, Debug, Default)]
-pub struct PortLoads {
+struct PortLoads {
     assignments: OrdMap<NodeId, Assignments>,
     /// Number of ports that are already assigned to each node. It is counted on first use, because that visits every
     /// assignment in the cluster, and most placements have no choice between nodes.
@@ -101,16 +174,16 @@ pub struct PortLoads {
 type Assignments = OrdMap<(AppName, GenerationId), Arc<Assignment>>;
 
 impl PortLoads {
-    pub fn of(fleet: &Fleet) -> Self {
+    fn of(fleet: &Fleet) -> Self {
         Self { assignments: fleet.assignments.clone(), ..Self::default() }
     }
 
-    pub fn add(&mut self, node: NodeId, spec: &AppSpec) {
-        *self.planned.entry(node).or_default() += port_count(spec).cast_signed();
+    fn add(&mut self, node: NodeId, ports: u64) {
+        *self.planned.entry(node).or_default() += ports.cast_signed();
     }
 
-    fn subtract(&mut self, node: NodeId, spec: &AppSpec) {
-        *self.planned.entry(node).or_default() -= port_count(spec).cast_signed();
+    fn subtract(&mut self, node: NodeId, ports: u64) {
+        *self.planned.entry(node).or_default() -= ports.cast_signed();
     }
 
     fn ports(&self, node: NodeId) -> u64 {
@@ -138,7 +211,7 @@ fn port_count(spec: &AppSpec) -> u64 {
     spec.listen.len().max(1) as u64
 }
 
-/// Returns the nodes that an app should run on. `current` holds the nodes that run it now.
+/// Returns the nodes for a new version of an app, in a fleet that has lost none.
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 pub fn place(
     fleet: &Fleet,
@@ -146,37 +219,8 @@ pub fn place(
     current: &BTreeSet<NodeId>,
     live: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
-    let nodes = LivenessSets { live, lost: &BTreeSet::new(), balanced: &BalancedNodes::default() };
-    place_among(fleet, spec, current, nodes, &PortLoads::of(fleet))
-}
-
-/// Returns the nodes that an app should run on. Node liveness and load are passed in, so that a caller that places many
-/// apps computes them only once; that caller must add each placement to `loads`.
-pub fn place_among(
-    fleet: &Fleet,
-    spec: &AppSpec,
-    current: &BTreeSet<NodeId>,
-    nodes: LivenessSets<'_>,
-    loads: &PortLoads,
-) -> Vec<NodeId> {
-    let eligible: BTreeMap<NodeId, &Member> = fleet
-        .members
-        .iter()
-        .map(|(node, member)| (*node, member.as_ref()))
-        .filter(|(node, _)| may_run(fleet, spec, *node, current.contains(node)) && !nodes.lost.contains(node))
-        .collect();
-    match fleet.replicas(spec) {
-        Replicas::All => eligible.into_keys().collect(),
-        Replicas::Count(count) => {
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(eligible.len());
-            let is_move = current.iter().any(|node| !eligible.contains_key(node));
-            let ranker = NodeRanker { spec, eligible: &eligible, nodes, loads, is_move };
-            let mut chosen: BTreeSet<NodeId> =
-                current.iter().filter(|node| eligible.contains_key(node)).copied().collect();
-            ranker.resize(&mut chosen, count);
-            chosen.into_iter().collect()
-        }
-    }
+    let nodes = LivenessSets { live: live.clone(), ..LivenessSets::default() };
+    Placer::new(fleet, nodes, [spec]).place(spec, current).into_iter().collect()
 }
 
 /// Returns the nodes on which at least one config generation of the app is placed. A node that only finishes its
@@ -189,20 +233,18 @@ pub fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
     if placed.is_empty() { leaving } else { placed }
 }
 
-/// Ranks the nodes that are eligible to run an app, to decide where the app is placed.
+/// Ranks the nodes of one group for a unit.
 struct NodeRanker<'a> {
-    spec: &'a AppSpec,
+    unit: &'a Unit,
     eligible: &'a BTreeMap<NodeId, &'a Member>,
-    nodes: LivenessSets<'a>,
+    live: &'a BTreeSet<NodeId>,
     loads: &'a PortLoads,
-    /// Whether the app leaves a node, whose clients must be able to follow.
-    is_move: bool,
 }
 
-/// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down and
-/// whether no balancer is known to have it, the app's replicas in the node's failure domain, the node's load relative to
-/// its weight, and the node id.
-type Cost = ([bool; 3], usize, u64, NodeId);
+/// Cost of placing a unit on a node; lower is better. Its fields are compared in order: whether the node is down, how many
+/// of the unit's apps it has, the replicas in its failure domain, its load relative to its weight, and its id. The second
+/// makes a move that has begun for one app end for all.
+type Cost = (bool, Reverse<usize>, usize, u64, NodeId);
 
 impl NodeRanker<'_> {
     /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
@@ -227,22 +269,13 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of placing an app on `node`, for ranking candidate nodes.
-    ///
-    /// One component of the cost is the number of listening ports that the node would have with the app. The nodes in
-    /// `chosen` already run the app. For any other node, the app's ports are added to its current count.
+    /// The load is the one that `node` would have with the unit. The nodes in `chosen` have it already.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
-        let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
+        let extra_ports = if chosen.contains(&node) { 0 } else { self.unit.port_count() };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
-        let LivenessSets { live, balanced, .. } = self.nodes;
-        let known = if self.is_move || chosen.contains(&node) { &balanced.used } else { &balanced.checked };
-        (
-            [!live.contains(&node), !known.contains(&node), balanced.lacks_port(node, self.spec)],
-            self.replicas_in_domain(chosen, node),
-            load,
-            node,
-        )
+        let held = Reverse(self.unit.apps_on(node));
+        (!self.live.contains(&node), held, self.replicas_in_domain(chosen, node), load, node)
     }
 
     /// Number of nodes already chosen for the app that are in the same failure domain as `node`.
@@ -253,12 +286,8 @@ impl NodeRanker<'_> {
 
     /// Failure domain of a node. It includes the region, because different regions may use the same zone name.
     fn domain(&self, node: NodeId) -> Option<(&str, &str)> {
-        match self.spec.placement.spread {
-            Spread::Zone => {
-                self.eligible.get(&node).map(|member| (member.region.as_str(), member.zone.as_str()))
-            }
-            Spread::Node => None,
-        }
+        let member = self.eligible.get(&node).filter(|_| self.unit.spreads_over_zones)?;
+        Some((&member.region, &member.zone))
     }
 }
 

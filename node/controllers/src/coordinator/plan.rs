@@ -7,7 +7,7 @@
 //! reverses them; `join` adds nodes to them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     iter::Peekable,
     sync::Arc,
@@ -19,7 +19,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::AppName;
 
-use super::placement::{BalancedNodes, LivenessSets, PortLoads};
+use super::placement::{LivenessSets, Placer};
 use crate::{
     balancer::leaving::LeavingNode,
     cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
@@ -36,6 +36,7 @@ mod rollback;
 mod waiting;
 mod waves;
 
+pub(crate) use drain::drain_obstacles;
 pub use drain::stranded_apps;
 pub use rollback::abort_obstacle;
 pub(crate) use waiting::WaitReason;
@@ -100,7 +101,7 @@ struct Planner<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,
     now: Timestamp,
-    placement_inputs: OnceCell<PlacementInputs>,
+    placement: PlacementState<'a>,
     budget: ShiftBudget,
     plan: Plan,
 }
@@ -112,13 +113,21 @@ impl<'a> Planner<'a> {
         now: Timestamp,
         names: impl IntoIterator<Item = &'a AppName>,
     ) -> Self {
-        let (placement_inputs, budget) = (OnceCell::new(), ShiftBudget::new(fleet, names));
-        Self { fleet, observed, now, placement_inputs, budget, plan: Plan::default() }
+        let placer = Placer::new(fleet, LivenessSets::of(fleet, observed), []);
+        let placement = PlacementState { placer, handovers: RefCell::default() };
+        Self {
+            fleet,
+            observed,
+            now,
+            placement,
+            budget: ShiftBudget::new(fleet, names),
+            plan: Plan::default(),
+        }
     }
 
     fn add_app(&mut self, name: &AppName, app: &App, assigned: &[DesiredState<'_>]) {
-        let Self { fleet, observed, now, ref placement_inputs, .. } = *self;
-        let view = AppView { fleet, observed, now, name, app, assigned, placement_inputs };
+        let Self { fleet, observed, now, ref placement, .. } = *self;
+        let view = AppView { fleet, observed, now, name, app, assigned, placement };
         let size = |plan: &Plan| (plan.commands.len(), plan.waiting.len());
         let before = size(&self.plan);
         plan_app(&view, &mut self.budget, &mut self.plan);
@@ -232,22 +241,14 @@ struct AppView<'a> {
     app: &'a App,
     /// Sorted by node.
     assigned: &'a [DesiredState<'a>],
-    placement_inputs: &'a OnceCell<PlacementInputs>,
+    placement: &'a PlacementState<'a>,
 }
 
-/// Node liveness and load, used to place apps on nodes and shared by all apps in one planning round. They are computed
-/// lazily, because they are rarely needed.
-struct PlacementInputs {
-    live: BTreeSet<NodeId>,
-    lost: BTreeSet<NodeId>,
-    balanced: BalancedNodes,
-    loads: RefCell<PortLoads>,
-}
-
-impl PlacementInputs {
-    fn nodes(&self) -> LivenessSets<'_> {
-        LivenessSets { live: &self.live, lost: &self.lost, balanced: &self.balanced }
-    }
+/// What all apps of one round share.
+struct PlacementState<'a> {
+    placer: Placer<'a>,
+    /// Why a node keeps the shared ports that an app stands for.
+    handovers: RefCell<BTreeMap<(NodeId, AppName), Option<WaitReason>>>,
 }
 
 enum NodeLiveness<'a> {
@@ -307,8 +308,7 @@ impl<'a> AppView<'a> {
     /// Returns why the app must stay on `node` although the nodes that satisfy `is_successor` are to replace it.
     fn handover_wait(&self, node: NodeId, is_successor: impl Fn(NodeId) -> bool) -> Option<WaitReason> {
         let leaving = LeavingNode { fleet: self.fleet, observed: self.observed, node };
-        let reason = leaving.handover_blocker(self.name, is_successor);
-        reason.or_else(|| leaving.missing_backend(self.name)).map(|reason| WaitReason::Handover { reason })
+        leaving.handover_blocker(self.name, is_successor).map(|reason| WaitReason::Handover { reason })
     }
 
     /// Whether the node's apps must be removed from it: its drain has finished, or it has left the cluster.
@@ -321,15 +321,6 @@ impl<'a> AppView<'a> {
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)
-    }
-
-    fn placement_inputs(&self) -> &'a PlacementInputs {
-        self.placement_inputs.get_or_init(|| PlacementInputs {
-            live: self.observed.live_members(self.fleet),
-            lost: self.observed.lost_members(self.fleet),
-            balanced: BalancedNodes::of(self.observed),
-            loads: RefCell::new(PortLoads::of(self.fleet)),
-        })
     }
 
     /// Returns the time elapsed since `since`, but at most the time for which `node` has been continuously live.

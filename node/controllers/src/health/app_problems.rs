@@ -53,6 +53,7 @@ pub(super) fn problems(input: &HealthInput<'_>, apps: &[AppAssessment<'_>]) -> V
         let rollout = candidate.or(app.rollout).and_then(|rollout| of_rollout(input, app, rollout));
         let all =
             of_instances(app).into_iter().chain(rollout).chain(of_suspension(app)).chain(of_spec(input, app));
+        let all = all.chain(of_move(input, app).filter(|_| candidate.is_none()));
         for Occurrence { condition, node, since_ms } in all {
             let group = groups.entry(condition).or_insert_with(|| Group { since_ms, ..Group::default() });
             group.apps.insert(app.name);
@@ -119,8 +120,7 @@ fn of_rollout<'a>(
     rollout: &Rollout,
 ) -> Option<Occurrence<'a>> {
     let reason = rollout.reason_text();
-    let start = input.waiting.partition_point(|waiting| waiting.app().as_str() < app.name);
-    let mut waiting = input.waiting[start..].iter().take_while(|waiting| waiting.app().as_str() == app.name);
+    let mut waiting = waits_of(input, app.name);
     let failed = |severity, outcome: &str| {
         (ProblemKind::RolloutFailed, severity, format!("the rollout failed{outcome}: {reason}"))
     };
@@ -159,6 +159,31 @@ fn of_rollout<'a>(
     };
     let condition = Condition { kind, severity, text, command: "rollout status" };
     Some(Occurrence { condition, node: None, since_ms: input.fleet.wall_time(rollout.progressed).0 })
+}
+
+/// A move counts from the last change of the app's nodes or replicas.
+fn of_move<'a>(input: &HealthInput<'_>, app: &AppAssessment<'_>) -> Option<Occurrence<'a>> {
+    let blocker = waits_of(input, app.name).find(|waiting| waiting.is_move())?.blocker(input.fleet)?;
+    let assignments =
+        input.fleet.assignments.keys().flat_map(|node| input.fleet.assignments_of(*node, &app.app.spec.name));
+    let since = assignments.map(|(_, one)| one.since).chain(app.app.scale.map(|scale| scale.since)).max()?;
+    let text = format!("the move is stuck: {blocker}");
+    let condition = Condition {
+        kind: ProblemKind::MoveStuck,
+        severity: Severity::Warning,
+        text,
+        command: "rollout status",
+    };
+    (input.now.since(since) >= STUCK_AFTER).then(|| Occurrence {
+        condition,
+        node: None,
+        since_ms: input.fleet.wall_time(since).0,
+    })
+}
+
+fn waits_of<'a>(input: &HealthInput<'a>, app: &'a str) -> impl Iterator<Item = &'a WaitStatus> + Clone {
+    let start = input.waiting.partition_point(|waiting| waiting.app().as_str() < app);
+    input.waiting[start..].iter().take_while(move |waiting| waiting.app().as_str() == app)
 }
 
 fn of_spec<'a>(input: &HealthInput<'_>, app: &AppAssessment<'_>) -> Option<Occurrence<'a>> {

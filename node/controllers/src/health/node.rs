@@ -9,13 +9,17 @@ use flotilla_api::{
 };
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId, VoterPreference};
 
-use super::{HealthInput, NO_LEADER, app::AppAssessment};
-use crate::cluster::observed::{ObservedNode, ObservedState};
+use super::{HealthInput, NO_LEADER, app::AppAssessment, app_problems::STUCK_AFTER, ports};
+use crate::{
+    cluster::observed::{ObservedNode, ObservedState},
+    coordinator::plan::drain_obstacles,
+};
 
 const DOWN_REASON: &str = "it does not report to the leader";
 const STOPPED_REASON: &str = "it was shut down without a drain";
 pub(super) const STALLED_REASON: &str = "a worker thread has stalled, and its clients get no response";
 const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";
+const UNREADY_REASON: &str = "a port is out of the load balancers";
 const OVERLOADED_REASON: &str = "it is low on memory and rejects new connections";
 
 /// Whether a node is up, judged by the status reports that it sends to the leader.
@@ -49,6 +53,8 @@ pub(super) fn status<'a>(fleet: &Fleet, observed: Option<&'a ObservedState>, nod
 pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId) -> v1::NodeHealth {
     let member = fleet.members.get(&node);
     let is_drained = member.is_some_and(|member| member.is_releasing_apps());
+    let (ports, is_out) =
+        observed.map(|observed| ports::readiness(fleet, observed, node)).unwrap_or_default();
     let (state, reason) = match status(fleet, observed, node) {
         NodeStatus::Unknown(reason) => (NodeHealthState::Unknown, reason),
         NodeStatus::Down | NodeStatus::Stopped if is_drained => {
@@ -68,6 +74,7 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
         NodeStatus::Reporting(report) if report.load.overloaded => {
             (NodeHealthState::Degraded, OVERLOADED_REASON)
         }
+        NodeStatus::Reporting(_) if is_out => (NodeHealthState::Degraded, UNREADY_REASON),
         NodeStatus::Reporting(_) => match member.map(|member| member.availability) {
             Some(Availability::Active) => (NodeHealthState::Healthy, ""),
             Some(Availability::Cordoned) => (NodeHealthState::Cordoned, ""),
@@ -81,6 +88,7 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
         state: state.into(),
         is_unreachable: report.is_some_and(|report| report.is_unreachable),
         reason: reason.to_owned(),
+        ports,
         old_processes: report.map(|report| report.load.old_processes.clone()).unwrap_or_default(),
     }
 }
@@ -151,6 +159,26 @@ pub(super) fn panic_problems(fleet: &Fleet, observed: Option<&ObservedState>) ->
         })
     };
     fleet.current_members().filter_map(problem).collect()
+}
+
+/// Returns a problem for each drain that has spent a minute, or half of its time, without a successor for an app.
+pub(super) fn stuck_drains(input: &HealthInput<'_>) -> Vec<HealthProblem> {
+    let problem = |(node, Member { name, drain, .. }): (NodeId, &Member)| {
+        let (drain, observed) = drain.zip(input.observed.filter(|all| all.grace_period_elapsed()))?;
+        let is_late =
+            input.now.since(drain.started) >= STUCK_AFTER.min(drain.deadline.since(drain.started) / 2);
+        let reason = drain_obstacles(input.fleet, observed, node).into_iter().next().filter(|_| is_late)?;
+        // The reason names an app, which a member of a team may not be allowed to see.
+        let reason = if input.shows_files { &reason } else { "an app has no successor" };
+        let message = format!("the drain of node {name} is stuck: {reason}");
+        Some(HealthProblem {
+            hint: format!("flotilla node describe {name}"),
+            nodes: vec![name.clone()],
+            since_ms: input.fleet.wall_time(drain.started).0,
+            ..HealthProblem::new(ProblemKind::DrainStuck, Severity::Warning, name, message)
+        })
+    };
+    input.fleet.current_members().filter_map(problem).collect()
 }
 
 /// Returns a problem for each message that nodes report. A disk's problem explains those of its node.

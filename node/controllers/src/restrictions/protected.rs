@@ -25,11 +25,15 @@ impl Protected {
         for (name, stored) in fleet.apps.iter().filter(|(name, _)| app.is_none_or(|app| name.as_str() == app))
         {
             let listeners = fleet.specs_in_use(stored).flat_map(|spec| &spec.listen);
+            let listeners = listeners.map(|listen| fleet.effective_listener(name, listen));
             let trusted = listeners.flat_map(|listen| {
                 // A wide network of senders of the PROXY header also has the clients.
-                let protects_all = app.is_some() && !listen.forwarding_proxies().is_empty();
-                let networks = listen.trusted_proxies.iter().map(|network| normalize(*network));
-                networks.filter(move |network| protects_all || network.prefix_len() >= TRUSTED_PREFIX_MIN)
+                let is_protected = |network: &&IpNet| {
+                    normalize(**network).prefix_len() >= TRUSTED_PREFIX_MIN
+                        || app.is_some() && listen.forwarders().contains(network)
+                };
+                let networks = listen.trusted_proxies.iter().chain(&listen.forwarding_proxies);
+                Vec::from_iter(networks.filter(is_protected).copied().map(normalize))
             });
             for network in trusted {
                 networks.entry(network).or_insert_with(|| format!("a trusted proxy of app {name}"));

@@ -82,6 +82,8 @@ pub struct ObservedState {
     /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
     /// to other nodes; `None` means never.
     pub lost_after: Option<Duration>,
+    /// How long the cluster may have been without a leader before this one.
+    pub election_time: Duration,
     /// How long nodes had been absent when this node became the leader.
     pub absent_before: Arc<BTreeMap<NodeId, Duration>>,
     /// The members that joined less than `lost_after` ago. Their first report may still be on its way.
@@ -135,73 +137,44 @@ pub struct Rotation {
     pub impaired: ImpairedApps,
     /// Whether the node has started, and may have missed changes that it has not applied yet.
     pub is_catching_up: bool,
-    /// Whether clients have reached the node since its start, and not only at one moment.
-    pub has_clients: bool,
-    /// Whether a balancer checks the node regularly, and may have it up.
-    pub is_polled: bool,
-    /// Whether the node became ready, or got its first checks, less than `balancer_delay` ago.
+    /// Whether a load balancer may have the node up: it has not been starting or leaving for `balancer_delay`.
+    pub may_be_up: bool,
+    /// Whether the node is not ready, or became ready less than `balancer_delay` ago.
     pub is_rising: bool,
     /// Whether the node is about to shut down, and waits for the leader to let it leave the balancers.
     pub wants_to_stop: bool,
-    pub checks: Arc<Checks>,
 }
 
-/// What load balancers check on a node. Only current checks prove that a balancer has the node, but silence does not
-/// prove that none has: it may be restarting.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Checks {
-    /// Ports that have been checked for at least `balancer_delay`, and still are.
-    pub current_ports: BTreeSet<PortId>,
-    /// Ports that are checked, or were until recently.
-    pub recent_ports: BTreeSet<PortId>,
-    /// Whether any check or client has arrived recently.
-    pub has_recent: bool,
-    /// Whether the node has not run for long enough to have seen every balancer.
-    pub is_incomplete: bool,
-    /// The number of addresses with current checks, where it is above one. The key `None` is for checks without a port.
-    /// The addresses themselves are not compared, because a cloud probes each node from other ones.
-    pub sources: BTreeMap<Option<PortId>, u32>,
-    /// The placed apps that repeated checks name, which shows that they have backends of their own.
-    pub placed_apps: BTreeSet<AppName>,
-}
-
-impl Checks {
-    /// How many load balancers have the node for a port, provided that any has.
-    pub fn sources_on(&self, port: Option<PortId>) -> u32 {
-        self.sources.get(&port).copied().unwrap_or(1)
-    }
-}
-
-impl Rotation {
-    pub fn is_checked_on(&self, port: PortId) -> bool {
-        self.checks.current_ports.contains(&port)
-    }
-}
-
-/// The apps that another node may serve better.
+/// The apps that a node should serve, and serves only in part or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImpairedApps {
-    /// The node should serve these, and can answer nothing for them.
+    /// The node has been unable to answer for these for a whole round of checks, or since it got them.
     pub down: OrdSet<AppName>,
-    /// The node keeps another generation of these, because the current one cannot take over.
+    /// The node cannot run the stable version of these.
     pub outdated: OrdSet<AppName>,
     /// For apps that are not down: the names of the dependencies and files that are down.
     pub down_pools: OrdMap<AppName, BTreeSet<String>>,
 }
 
-/// How a node compares with the others: what one of them is known to serve better.
+/// What the leader adds to a node's own knowledge of its readiness. The default is what holds without a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outranked {
-    pub apps: BTreeSet<AppName>,
-    pub ports: BTreeSet<PortId>,
-    /// Whether another node is better as a whole.
-    pub node: bool,
+pub struct Advice {
+    /// `None` without a leader that has a quorum.
+    pub replaced: Option<Replaced>,
     /// Whether the node drains, and must return to the load balancers because its successors have failed.
     pub is_needed: bool,
     /// Whether a drain that the node cannot apply has taken it out of the load balancers.
     pub is_draining: bool,
     /// Whether that drain has ended.
     pub is_drained: bool,
+}
+
+/// What is down or outdated on a node, and has other nodes that can take its clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replaced {
+    pub ports: BTreeSet<PortId>,
+    /// The node as a whole, for a check that names no port.
+    pub node: bool,
 }
 
 /// A node's last status report to the leader, with its age.
@@ -310,8 +283,7 @@ pub struct GenerationReport {
     pub failover: Vec<failover::Status>,
     /// Whether the generation has a usable endpoint, or can respond without one.
     pub can_respond: bool,
-    /// Whether other nodes must not give way to this one yet: the app has only just become able to respond here, or a
-    /// pool has begun to fail its checks.
+    /// Whether the app became able to respond here less than `balancer_delay` ago.
     pub is_rising: bool,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub taken_ports: Vec<u16>,

@@ -306,6 +306,7 @@ impl Reports {
             since_stall: arrivals.stalled_until(Instant::now(), self.liveness.timeout).map(|at| at.elapsed()),
             report_timeout: self.liveness.timeout,
             lost_after: None,
+            election_time: Duration::ZERO,
             absent_before: self.absent_before.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             newcomers: Default::default(),
             windows: BTreeMap::new(),

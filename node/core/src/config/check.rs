@@ -35,7 +35,6 @@ pub struct CheckReport {
 pub fn check(path: &Path) -> CheckReport {
     let mut report = CheckReport::default();
     let Some(file) = parse(path, &mut report.problems) else { return report };
-    let has_nginx = file.nginx.is_some();
     let has_certificates = file.certificates.directory.is_some();
     let mut problems = Problems::default();
     let config = file.resolve_with_fallbacks(&mut problems);
@@ -81,13 +80,6 @@ pub fn check(path: &Path) -> CheckReport {
     for (setting, dir) in dirs {
         if !dir.is_dir() {
             report.problems.push(format!("{setting} = {dir:?}: no such directory"));
-        }
-    }
-    if let Some(nginx) = config.nginx.filter(|_| has_nginx) {
-        for (setting, file) in [("program", &nginx.program), ("config", &nginx.config)] {
-            if !file.is_file() {
-                report.problems.push(format!("[nginx] {setting} = {file:?}: no such file"));
-            }
         }
     }
     report

@@ -21,7 +21,6 @@ impl ConfigFile {
             *path =
                 resolve(base, path, |dir| !matches!(Store::read_identity(dir), Ok(None)) && dir.is_dir())?;
         }
-        let mut programs = vec![&mut self.certificates.dns_command];
         let mut paths = vec![
             &mut self.join.token_file,
             &mut self.certificates.directory,
@@ -34,15 +33,12 @@ impl ConfigFile {
             &mut self.consul.certificate,
             &mut self.consul.key,
         ];
-        if let Some(nginx) = &mut self.nginx {
-            programs.push(&mut nginx.program);
-            paths.extend([&mut nginx.config, &mut nginx.upstreams, &mut nginx.pid]);
-        }
         paths.extend(self.admin.oidc.as_mut().map(|oidc| &mut oidc.ca));
         paths.extend(self.regions.values_mut().flat_map(|region| [&mut region.token_file, &mut region.ca]));
         // A program name without a slash is looked up in `PATH`.
-        let programs = programs.into_iter().flatten().filter(|program| program.components().count() > 1);
-        for path in paths.into_iter().flatten().chain(programs) {
+        let program =
+            self.certificates.dns_command.as_mut().filter(|program| program.components().count() > 1);
+        for path in paths.into_iter().flatten().chain(program) {
             *path = resolve(base, path, Path::exists)?;
         }
         Ok(self)
@@ -70,15 +66,13 @@ mod tests {
     #[test]
     fn relative_paths_start_at_the_file_and_program_names_are_kept() {
         let text = "data_dir = \"data\"\njoin.token_file = \"join.token\"\nlog.directory = \"/var/log\"\n\
-                    certificates.dns_command = \"./dns\"\nnginx.program = \"nginx\"";
+                    certificates.dns_command = \"dns\"";
         let read = |file: &str| {
             toml::from_str::<ConfigFile>(text).unwrap().with_paths_relative_to(Path::new(file)).unwrap()
         };
         let file = read("/conf/node.toml");
-        let program = file.nginx.unwrap().program;
-        let paths =
-            [file.data_dir, file.join.token_file, file.log.directory, file.certificates.dns_command, program];
-        let expected = ["/conf/data", "/conf/join.token", "/var/log", "/conf/dns", "nginx"];
+        let paths = [file.data_dir, file.join.token_file, file.log.directory, file.certificates.dns_command];
+        let expected = ["/conf/data", "/conf/join.token", "/var/log", "dns"];
         assert_eq!(paths.map(Option::unwrap), expected.map(PathBuf::from));
         assert_eq!(read("/dev/stdin").data_dir(), Path::new("data"));
     }

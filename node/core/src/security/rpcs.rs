@@ -72,6 +72,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         RpcMethod::FleetDump => fleet_wide(Operator).local(),
 
         RpcMethod::FleetListBalancers => fleet_wide(Viewer).http(Get, "/v1/balancers"),
+        RpcMethod::FleetSetPorts => fleet_wide(Operator).http(Put, "/v1/ports"),
         RpcMethod::FleetPutBalancer => fleet_wide(Operator).http(Put, "/v1/balancers"),
         RpcMethod::FleetRemoveBalancer => fleet_wide(Operator).http(Delete, "/v1/balancers/{name}"),
         RpcMethod::FleetExport => {
@@ -115,6 +116,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         RpcMethod::DashboardSignIn => per_team(Viewer).local(),
 
         RpcMethod::FleetListNodes => per_team(Viewer).http(Get, "/v1/nodes"),
+        RpcMethod::FleetRebalance => fleet_wide(Operator).http(Post, "/v1/rebalance"),
         RpcMethod::FleetSetNode => fleet_wide(Operator).http(Post, "/v1/nodes/{node}"),
         RpcMethod::FleetClusterStatus => per_team(Viewer).http(Get, "/v1/cluster"),
         RpcMethod::UpgradesGetFormat => per_team(Viewer).http(Get, "/v1/format"),

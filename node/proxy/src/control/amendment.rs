@@ -1,11 +1,11 @@
-//! Changes the targets of a loaded generation, without a gap in which a pool has none.
+//! Changes the targets of a loaded generation, without a gap in which a pool has none, or the settings of its ports.
 //!
 //! The changed pools start beside the running ones. Once they are no worse, a generation that is built on them takes the
 //! place of the loaded one, with its number, phase, share and counters.
 
 use std::sync::Arc;
 
-use flotilla_spec::{Balance, Target};
+use flotilla_spec::{Balance, ProxyMode, Target};
 
 use super::{
     Compiled, Compiler, ControlState, Effect, Phase, PrepareError, TrafficShares, compile, port_keys,
@@ -46,9 +46,13 @@ impl ControlState {
         Ok(Amendment { compiled, pools, overrides })
     }
 
-    /// Whether each changed pool has its first results, and has a usable target if it had one.
+    /// Whether each changed pool has its first results, and has a usable target if it had one. A port also accepts optional
+    /// PROXY headers for as long as they arrive, because it would read them as the client's data.
     pub(crate) fn is_ready(&self, amendment: &mut Amendment, compiler: &Compiler<'_>) -> bool {
         let Amendment { compiled: Compiled { config, .. }, pools, overrides } = amendment;
+        if self.port_that_loses_headers(config, ProxyMode::Accept).is_some() {
+            return false;
+        }
         let current = self.overrides_of(&config.app);
         if current != *overrides {
             pools.iter().for_each(|pool| pool.set_overrides(&current, compiler));

@@ -121,11 +121,21 @@ pub struct UnknownGeneration(pub u64);
 
 impl ControlState {
     pub(crate) fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
+        self.port_that_loses_headers(&self.entry(app, generation)?.generation.config, ProxyMode::Require)
+    }
+
+    /// Returns a port that gets PROXY headers in a mode up to `strictest`, and would take none with `new`.
+    pub(super) fn port_that_loses_headers(
+        &self,
+        new: &flotilla_rules::model::App,
+        strictest: ProxyMode,
+    ) -> Option<u16> {
         let filters = |owner: &PortOwner| owner.binding.active.load_full()?.listener_filters.clone();
-        let ports = self.entry(app, generation)?.generation.config.ports.iter();
+        let (app, ports) = (&new.app, new.ports.iter());
         ports.filter(|config| config.listen.proxy_protocol == ProxyMode::Off).find_map(|config| {
             let port = self.ports.get(&config.key())?;
-            let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyMode::Off;
+            let takes_headers =
+                (ProxyMode::Accept..=strictest).contains(&filters(port.owner(app)?)?.proxy_protocol);
             // Any app of a shared port may supply the settings for a new connection.
             let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);
             (takes_headers && all.any(|one| one.has_recent_header())).then_some(config.listen.port)

@@ -51,13 +51,13 @@ impl ListenerFilters {
                 Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.listen.port))?))
             }
         };
-        let has_work = tls.is_some() || !port.listen.trusted_proxies.is_empty() || routes_by_sni;
+        let has_work = tls.is_some() || !port.listen.trust().is_empty() || routes_by_sni;
         Ok(has_work.then(|| {
             Arc::new(ListenerFilters {
                 tls,
                 proxy_protocol: port.listen.proxy_protocol,
                 proxy_header_senders: Networks::new(&port.listen.trusted_proxies),
-                trusted_proxies: Networks::new(port.listen.forwarding_proxies()),
+                trusted_proxies: Networks::new(port.listen.forwarders()),
                 client_ip_header: port.listen.client_ip_header.clone(),
                 routes_by_sni,
                 created_at: Instant::now(),

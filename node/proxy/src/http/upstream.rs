@@ -307,13 +307,15 @@ pub(crate) fn send_upstream<F: RequestSource>(
         };
         req.request_writer.replay = source.into_rest();
         let success = state.record_response(&req, &mut conn);
+        // All workers share the token, so other responses do not touch its counter.
+        let may_tunnel = req.response.status() == 101 || req.request.method() == b"CONNECT";
         Ok(UpstreamResponse {
             conn,
             success,
             pool: u16::try_from(req.pool).unwrap_or(u16::MAX),
             upload,
             finishes_upload: upload == UploadState::Sending && state.expects_rest_of_body(req.response),
-            down_token: state.picked.session_token().cloned(),
+            down_token: state.picked.session_token().filter(|_| may_tunnel).cloned(),
             in_flight: state.picked.in_flight,
             lease: state.lease,
         })

@@ -16,6 +16,7 @@ use bytes::{Buf, Bytes};
 use flotilla_net::{
     close::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter},
+    proxy_protocol::{self, ParseOutcome},
     runtime::{
         buffers::Buffer,
         clock::{Expiry, Timer},
@@ -33,6 +34,24 @@ use crate::{
     upstream::h2::ClientStreamIo,
     worker::Worker,
 };
+
+/// How a session begins.
+pub(crate) struct Opening {
+    /// What the proxy itself sends first, to the upstream and to the client.
+    pub(crate) prefixes: [Bytes; 2],
+    /// Whether the session ends if the client begins with a PROXY header.
+    pub(crate) rejects_proxy_header: bool,
+}
+
+impl From<[Bytes; 2]> for Opening {
+    fn from(prefixes: [Bytes; 2]) -> Self {
+        Self { prefixes, rejects_proxy_header: false }
+    }
+}
+
+pub(super) fn is_proxy_header(bytes: &[u8]) -> bool {
+    matches!(proxy_protocol::parse(bytes), Ok(ParseOutcome::Complete(..)))
+}
 
 /// Copies data between the client and the upstream until both directions have ended, with splice(2) if neither
 /// connection uses TLS. `prefixes` are sent before anything is read: the first to the upstream, the second to the
@@ -98,13 +117,14 @@ pub(crate) async fn relay<U: UpstreamIo>(
     mut upstream: U,
     idle: Duration,
     metrics: &AppMetrics,
-    prefixes: [Bytes; 2],
+    opening: impl Into<Opening>,
 ) -> CopyResult {
-    let [to_upstream, to_client] = prefixes;
+    let Opening { prefixes: [to_upstream, to_client], rejects_proxy_header } = opening.into();
     // Number of bytes that the proxy itself sends first.
     let preface = to_upstream.len() as u64;
     let mut has_begun = false;
     let mut up = Direction::new(to_upstream, &metrics.received_client, &metrics.sent_upstream);
+    up.rejects_proxy_header = rejects_proxy_header;
     let mut down = Direction::new(to_client, &metrics.received_upstream, &metrics.sent_client);
     let mut tracker = CloseTracker::default();
     let mut queues = SendQueues::default();
@@ -176,6 +196,8 @@ struct Direction<'a> {
     is_unflushed: bool,
     /// Whether a write to the destination connection has failed in this direction of a bidirectional relay.
     write_failed: bool,
+    /// Applies to the first read.
+    rejects_proxy_header: bool,
     bytes_written: u64,
     received: &'a LocalCounter,
     sent: &'a LocalCounter,
@@ -190,6 +212,7 @@ impl<'a> Direction<'a> {
             state: DirectionState::Open,
             is_unflushed: false,
             write_failed: false,
+            rejects_proxy_header: false,
             bytes_written: 0,
             received,
             sent,
@@ -244,6 +267,9 @@ impl<'a> Direction<'a> {
             // Many clients and servers end their direction without close_notify.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             read => drop(read?),
+        }
+        if std::mem::take(&mut self.rejects_proxy_header) && is_proxy_header(buffer) {
+            return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
         }
         let n = buffer.len();
         if n == 0 {

@@ -66,11 +66,13 @@ pub(crate) struct DownstreamInfo {
     /// The TLVs of the PROXY protocol header received on the client connection.
     pub(crate) tlvs: Bytes,
     pub(crate) tls: Option<TlsSession>,
+    /// Whether the first bytes may still be a PROXY header, late or from an unlisted sender. It closes the connection.
+    pub(crate) may_send_header: bool,
 }
 
 impl DownstreamInfo {
     pub(crate) fn new(peer: SocketAddr) -> DownstreamInfo {
-        DownstreamInfo { peer, local: None, tlvs: Bytes::new(), tls: None }
+        DownstreamInfo { peer, local: None, tlvs: Bytes::new(), tls: None, may_send_header: false }
     }
 
     pub(crate) fn split_key(&self, worker: &Worker, worker_config: &WorkerConfig) -> SplitKey {

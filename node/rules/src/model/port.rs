@@ -119,6 +119,10 @@ impl PortSettings {
     #[must_use]
     pub fn http3(&self) -> Self {
         let mut port = Self { protocol: Protocol::Http3, ..self.clone() };
+        // The senders of PROXY headers on TCP must not become trusted with request headers here.
+        if self.listen.proxy_protocol != ProxyMode::Off && self.listen.forwarders().is_empty() {
+            port.listen.client_ip_header = Some(Listen::PROXY_HEADER.to_owned());
+        }
         (port.listen.proxy_protocol, port.listen.redirect_https) = (ProxyMode::Off, RedirectHttps::Off);
         if let Some(tls) = &mut port.tls {
             (tls.spec.min_version, tls.spec.alpn) = (TlsVersion::V13, vec!["h3".to_owned()]);

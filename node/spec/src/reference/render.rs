@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::{
-    Acme, AppSpec,
+    Acme, AppSpec, Port,
     table::{Field, Manual, Table as _, paths},
 };
 
@@ -17,6 +17,7 @@ const NOTATION: &str = r#"# Every field of an app spec. A line without a leading
 # `flotilla app validate -f FILE` checks a spec, `flotilla app plan -f FILE` shows what it would change.
 "#;
 const ACME: &str = "The ACME server for all apps with tls.acme; once per cluster, set by an operator.";
+const PORT: &str = "Settings of TCP ports for all their apps and versions; set by an operator.";
 /// Stands for the name of a pool.
 const MAP_KEY: &str = "canary";
 
@@ -24,6 +25,7 @@ pub(super) fn reference() -> String {
     let mut text = NOTATION.to_owned();
     let app = Field::new("app", "Vec<AppSpec>", "").table(AppSpec::FIELDS).required();
     write_table(&mut text, "app", &app, "");
+    write_table(&mut text, "port", &Field::new("port", "Vec<Port>", PORT).table(Port::FIELDS), "#");
     write_table(&mut text, "acme", &Field::new("acme", "Acme", ACME).table(Acme::FIELDS), "#");
     text
 }

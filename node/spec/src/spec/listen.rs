@@ -30,12 +30,15 @@ pub struct Listen {
     /// The node terminates TLS; merges with the app's table.
     #[setting(table, inherit = Merges)]
     pub tls: Option<Tls>,
-    /// PROXY headers from trusted_proxies.
+    /// PROXY headers from trusted_proxies; default: as the port.
     #[setting(or = r#""accept", "require""#)]
     pub proxy_protocol: ProxyMode,
-    /// Load balancers whose PROXY headers and X-Forwarded-… are trusted.
+    /// As in the table `port`, which is the better place.
     #[setting(example = r#"["10.0.0.0/8"]"#)]
     pub trusted_proxies: Vec<IpNet>,
+    /// As in the table `port`.
+    #[setting(example = r#"["198.51.100.0/24"]"#)]
+    pub forwarding_proxies: Vec<IpNet>,
     /// Host names of this app; other apps can share the port with other names, or a name by path:
     /// "shop.example.com/api".
     ///
@@ -56,7 +59,7 @@ pub struct Listen {
     /// Pool for the sessions of a tcp or udp port; default: the app's targets.
     #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
-    /// The only header in which trusted_proxies report the client's address, or proxy_protocol.
+    /// The only header in which trusted proxies report the client's address, or proxy_protocol.
     #[setting(example = r#""cf-connecting-ip""#)]
     pub client_ip_header: Option<String>,
     /// `true`: clients need no certificate here, although another port requires one; declining the app's client_ca implies it.
@@ -194,14 +197,15 @@ impl Default for Listen {
 impl Listen {
     /// The value of `client_ip_header` that names the PROXY header.
     pub const PROXY_HEADER: &str = "proxy_protocol";
-    /// Whether a peer is a client is decided before its request has named an app.
-    pub const PROXY_HEADER_MISMATCH: &str = "only one has `client_ip_header = \"proxy_protocol\"`";
 
-    /// Returns the proxies whose request headers are trusted. There are none if only the PROXY header counts.
-    pub fn forwarding_proxies(&self) -> &[IpNet] {
-        match &self.client_ip_header {
-            Some(name) if name.eq_ignore_ascii_case(Self::PROXY_HEADER) => &[],
-            _ => &self.trusted_proxies,
+    /// Returns the proxies whose request headers are trusted. A load balancer that sends PROXY headers cannot remove a
+    /// client's own, so there that trust must be granted separately.
+    pub fn forwarders(&self) -> &[IpNet] {
+        match (&self.client_ip_header, self.proxy_protocol) {
+            (Some(name), _) if name.eq_ignore_ascii_case(Self::PROXY_HEADER) => &[],
+            _ if !self.forwarding_proxies.is_empty() => &self.forwarding_proxies,
+            (Some(_), _) | (None, ProxyMode::Off) => &self.trusted_proxies,
+            (None, ProxyMode::Accept | ProxyMode::Require) => &[],
         }
     }
 

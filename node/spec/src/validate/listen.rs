@@ -82,9 +82,15 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             let message = format!("UDP port {port} is listed too, and {HTTP3_TAKES_UDP}");
             findings.add(&format!("{path}.tls.http3"), DUPLICATE, message);
         }
-        if *proxy_protocol == ProxyMode::Require && listener.has_http3() {
-            let message = "HTTP/3 does not support PROXY headers, but this port requires them";
-            findings.add(&format!("{path}.tls.http3"), CONTRADICTION, message);
+        if !listener.takes_port_settings() {
+            validate_trust(&path, listener, findings);
+        }
+        if *protocol == Protocol::Tcp && !listener.forwarding_proxies.is_empty() {
+            findings.add(
+                &format!("{path}.forwarding_proxies"),
+                CONTRADICTION,
+                "`forwarding_proxies` applies only to HTTP ports",
+            );
         }
         validate_socket(&format!("{path}.socket"), socket, findings);
         if *redirect_https != RedirectHttps::Off {
@@ -156,24 +162,32 @@ pub(crate) fn missing_client_ca(table: &str, field: &str) -> Violation {
 fn validate_client_ip_header(path: &str, listen: &Listen, findings: &mut Findings) {
     let Some(name) = &listen.client_ip_header else { return };
     super::route::validate_header(path, name, "", findings);
-    if name.eq_ignore_ascii_case(Listen::PROXY_HEADER) {
-        if listen.proxy_protocol == ProxyMode::Off {
-            findings
-                .add(path, MISSING, "the port accepts no PROXY header")
-                .help("write `proxy_protocol = \"require\"`");
-        }
-    } else if name.eq_ignore_ascii_case("forwarded") {
+    if name.eq_ignore_ascii_case("forwarded") {
         findings
             .add(path, CONTRADICTION, format!("`{name}` is read by default"))
             .help("remove `client_ip_header`");
-    } else if listen.protocol != Protocol::Http {
+    } else if listen.protocol != Protocol::Http && !name.eq_ignore_ascii_case(Listen::PROXY_HEADER) {
         findings
             .add(path, CONTRADICTION, "`client_ip_header` applies only to HTTP ports")
             .help("write `protocol = \"http\"`, or use `proxy_protocol`");
-    } else if listen.trusted_proxies.is_empty() {
-        findings
-            .add(path, MISSING, "`client_ip_header` requires `trusted_proxies`")
-            .help("list the proxies that set it: `trusted_proxies = [\"10.0.0.0/8\"]`");
+    }
+}
+
+/// Checks what depends on the settings of the port, which `listen` must have.
+pub(super) fn validate_trust(path: &str, listen: &Listen, findings: &mut Findings) {
+    let header = format!("{path}.client_ip_header");
+    match listen.client_ip_header.as_ref().map(|name| name.eq_ignore_ascii_case(Listen::PROXY_HEADER)) {
+        Some(true) if listen.proxy_protocol == ProxyMode::Off => findings
+            .add(&header, MISSING, "the port accepts no PROXY header")
+            .help("write `proxy_protocol = \"require\"`"),
+        Some(false) if listen.protocol == Protocol::Http && listen.forwarders().is_empty() => findings
+            .add(&header, MISSING, "`client_ip_header` requires `trusted_proxies`")
+            .help("list the proxies that set it: `trusted_proxies = [\"10.0.0.0/8\"]`"),
+        Some(_) | None => {}
+    }
+    if listen.proxy_protocol == ProxyMode::Require && listen.has_http3() {
+        let message = "HTTP/3 does not support PROXY headers, but this port requires them";
+        findings.add(&format!("{path}.tls.http3"), CONTRADICTION, message);
     }
 }
 

@@ -17,7 +17,9 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings.add(&unused.path, CONTRADICTION, unused.message).help(unused.help);
     }
     validate_listener_defaults(spec, findings);
-    validate_schemes(spec, findings);
+    if !spec.listen.iter().any(crate::Listen::takes_port_settings) {
+        validate_schemes(spec, findings);
+    }
     validate_retries(spec, findings);
     validate_header_keys(spec, findings);
     validate_access(spec, findings);
@@ -54,12 +56,12 @@ fn validate_listener_defaults(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-fn validate_schemes(spec: &AppSpec, findings: &mut Findings) {
+pub(super) fn validate_schemes(spec: &AppSpec, findings: &mut Findings) {
     let may_arrive = |scheme: Scheme| {
         spec.listen.iter().any(|listen| {
             let is_own = listen.tls.is_some() == (scheme == Scheme::Https);
             let is_redirected = scheme == Scheme::Http && listen.redirect_https != RedirectHttps::Off;
-            (is_own || !listen.trusted_proxies.is_empty()) && !is_redirected
+            (is_own || !listen.trust().is_empty()) && !is_redirected
         })
     };
     for (index, route) in spec.route.iter().enumerate() {

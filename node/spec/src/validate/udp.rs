@@ -95,6 +95,7 @@ fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     reject("tls", tls.is_some(), "datagrams are forwarded unchanged, encrypted or not");
     reject("proxy_protocol", *proxy_protocol != ProxyMode::Off, "PROXY headers are read on connections only");
     reject("trusted_proxies", !trusted_proxies.is_empty(), "datagrams carry no forwarded client address");
+    reject("forwarding_proxies", !listen.forwarding_proxies.is_empty(), "datagrams have no headers");
     reject("hosts", !hosts.is_empty(), "datagrams have no host name, so apps cannot share the port");
     let default = SocketOptions::default();
     let SocketOptions { backlog, nodelay, keepalive, user_timeout, .. } = socket;

@@ -111,6 +111,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
                 address,
                 protocol,
                 tls,
+                forwarding_proxies: trusted_proxies.iter().skip(1).copied().collect(),
                 proxy_protocol,
                 trusted_proxies,
                 hosts,

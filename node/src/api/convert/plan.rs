@@ -33,6 +33,7 @@ pub(crate) fn plan_to_pb(
         index: before.index,
         cluster: before.cluster.name.clone(),
         changes_acme: false,
+        changed_ports: Vec::new(),
     }
 }
 

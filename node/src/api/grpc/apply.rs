@@ -13,7 +13,8 @@ use futures_util::future::try_join_all;
 use tonic::Status;
 
 use super::{
-    bundles, caller_context::CallerContext, cluster::request_id, fleet::app_name, modules, spawn_blocking,
+    bundles, caller_context::CallerContext, cluster::request_id, fleet::app_name, modules, ports,
+    spawn_blocking,
 };
 use crate::{
     agent::extensions,
@@ -21,10 +22,10 @@ use crate::{
         context::{ControlPlane, NodeContext},
         convert, migration, secrets,
     },
-    balancer::{export::export_warnings, hosts},
+    balancer::{export::export_warnings, groups, hosts},
     certificates,
     cluster::reports::Reports,
-    coordinator::placement::{self, BalancedNodes, LivenessSets, PortLoads},
+    coordinator::placement::{LivenessSets, Placer},
     error::{ApiError, rejected},
     pace,
     security::teams::{Scope, lost_traffic, new_uses_of_teams, routes_behind_domains},
@@ -50,6 +51,7 @@ pub(super) async fn commit(
 ) -> Result<Vec<v1::AppChanged>, Status> {
     let sender = request.sender();
     let changes = spawn_blocking(move || parse_changes(request.apps)).await?;
+    ports::check_tables(&caller.fleet(), changes.iter().map(|(spec, _)| spec))?;
     let apps = commit_specs(shared, caller, request_id(request.request), changes, sender).await?;
     if request.now {
         let fleet = caller.fleet();
@@ -65,8 +67,12 @@ pub(super) async fn commit_edit(
     shared: &NodeContext,
     caller: &CallerContext,
     app: &App,
-    edited: AppSpec,
+    mut edited: AppSpec,
 ) -> Result<Vec<v1::AppChanged>, Status> {
+    // A version that was rolled back to may have earlier settings of its port.
+    let declares =
+        |port: &u16| app.spec.listen.iter().any(|one| one.port == *port && !one.trust().is_empty());
+    edited.set_port_trust(|port| app.port_trust.get(&port).filter(|_| declares(&port)));
     let stored = Arc::clone(&app.spec);
     let edited = spawn_blocking(move || check(edited, &flotilla_spec::validate(&stored))).await?;
     let apps = commit_specs(shared, caller, None, vec![(edited, Some(app.version))], Sender::User).await?;
@@ -122,7 +128,10 @@ pub(super) fn plan(
     request: v1::PlanAppsRequest,
 ) -> Result<v1::PlanAppsReply, Status> {
     let (sender, changes) = (request.sender(), parse_changes(request.apps)?);
-    let fleet = caller.fleet();
+    let stored_fleet = caller.fleet();
+    let fleet = ports::with_tables(&stored_fleet, &ports::parse(&request.ports)?, caller.now())?;
+    let changed_ports = Vec::from_iter(ports::changed(&stored_fleet, &fleet).into_iter().map(u32::from));
+    ports::check_tables(&fleet, changes.iter().map(|(spec, _)| spec))?;
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_apply(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
     let stored = fleet.issuer.as_ref().map(|issuer| &issuer.settings);
@@ -135,7 +144,7 @@ pub(super) fn plan(
     }
     let change = to_change(&caller.control, &fleet, changes, sender)?.in_team(scope.team(), fleet.index);
     // Dry run: apply the change to a copy of the fleet state.
-    let mut after = (*fleet).clone();
+    let mut after = fleet.clone();
     for v1::ModuleToCome { module, size } in request.modules {
         after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
     }
@@ -145,9 +154,14 @@ pub(super) fn plan(
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => {
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
-            let warnings = change_warnings(&caller.control, (&fleet, &after), &names, finalizes);
+            let warnings = change_warnings((&fleet, &after), &names, finalizes);
             let plan = convert::plan_to_pb(&fleet, &after, &apps, warnings);
-            Ok(v1::PlanAppsReply { changes_acme: new_acme.is_some(), ..plan })
+            Ok(v1::PlanAppsReply {
+                changes_acme: new_acme.is_some(),
+                changed_ports,
+                index: stored_fleet.index,
+                ..plan
+            })
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))
@@ -187,17 +201,11 @@ pub(super) fn with_warnings(
 
 fn committed_warnings(caller: &CallerContext, before: &Fleet, apps: &[&AppName]) -> Vec<String> {
     let after = caller.fleet();
-    change_warnings(&caller.control, (before, &after), apps, after.is_finalized() && !before.is_finalized())
+    change_warnings((before, &after), apps, after.is_finalized() && !before.is_finalized())
 }
 
 /// Says what a change of `apps` takes from other apps, and requires of the external load balancers.
-fn change_warnings(
-    control: &ControlPlane,
-    (before, after): (&Fleet, &Fleet),
-    apps: &[&AppName],
-    finalizes: bool,
-) -> Vec<String> {
-    let has_balancer = !before.balancers.is_empty() || !balanced_nodes(control).checked.is_empty();
+fn change_warnings((before, after): (&Fleet, &Fleet), apps: &[&AppName], finalizes: bool) -> Vec<String> {
     let mut warnings = lost_traffic(before, after);
     if let Some(more @ 1..) = warnings.len().checked_sub(TRAFFIC_WARNINGS_MAX) {
         warnings.truncate(TRAFFIC_WARNINGS_MAX);
@@ -206,8 +214,7 @@ fn change_warnings(
     if finalizes {
         warnings.push(format!("this apply finalizes the upgrade: no node can return to {PREVIOUS_RELEASE}"));
     }
-    warnings
-        .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));
+    warnings.extend(export_warnings(before, after, apps).into_iter().take(BALANCER_WARNINGS_MAX));
     let replaced = apps.iter().filter_map(|app| certificates::domains::change_warning(before, after, app));
     warnings.extend(replaced.take(TRAFFIC_WARNINGS_MAX));
     let hidden = apps.iter().flat_map(|app| routes_behind_domains(before, after, app));
@@ -234,10 +241,6 @@ fn change_warnings(
             .map(|app| format!("{app} loses its label `synced-from`, so `sync --prune` will not delete it")),
     );
     warnings
-}
-
-fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
-    control.balancers.observed_if_leader().as_ref().map(BalancedNodes::of).unwrap_or_default()
 }
 
 fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<SpecChange>, Status> {
@@ -267,16 +270,18 @@ fn to_change(
     sender: Sender,
 ) -> Result<Change, Status> {
     sync_hold::prepare(fleet, &mut changes, sender);
-    hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
-    let mut placer = Placer::new(control, fleet);
-    let apps = changes
-        .into_iter()
-        .map(|(spec, if_version)| {
-            let placed = placer.place(&spec)?;
-            check_extensions(&control.reports, fleet, &spec, &placed)?;
-            Ok(ApplyApp { spec, if_version, placed })
-        })
-        .collect::<Result<_, Status>>()?;
+    let specs = Vec::from_iter(changes.iter().map(|(spec, _)| spec));
+    check_in_fleet(fleet, &specs)?;
+    ports::check_versions(fleet, &specs)?;
+    let placer = placer(control, fleet, specs.iter().copied());
+    let mut placed = Vec::new();
+    for spec in specs {
+        let nodes = place(&placer, spec, BTreeSet::new())?;
+        check_extensions(&control.reports, fleet, spec, &nodes)?;
+        placed.push(nodes);
+    }
+    let apps = changes.into_iter().zip(placed);
+    let apps = apps.map(|((spec, if_version), placed)| ApplyApp { spec, if_version, placed }).collect();
     Ok(sync_hold::command(apps, sender))
 }
 
@@ -302,61 +307,30 @@ fn check_extensions(
     Ok(())
 }
 
-/// Chooses the nodes that will run each of several apps in turn, accounting for the load added by the apps placed
-/// earlier.
-pub(super) struct Placer<'a> {
-    fleet: &'a Fleet,
-    live: BTreeSet<NodeId>,
-    lost: BTreeSet<NodeId>,
-    balanced: BalancedNodes,
-    loads: PortLoads,
+/// Rejects specs whose clients a load balancer would send to the wrong place.
+pub(super) fn check_in_fleet(fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Status> {
+    hosts::check(fleet, specs.iter().copied()).map_err(|why| rejected(&why))?;
+    Ok(groups::check_apply(fleet, specs).map_err(ApiError::UnsafeBalancer)?)
 }
 
-impl<'a> Placer<'a> {
-    pub(super) fn new(control: &ControlPlane, fleet: &'a Fleet) -> Self {
-        let observed = control.balancers.observed_if_leader();
-        Self {
-            fleet,
-            live: control.reports.observed(std::time::Duration::ZERO).live_members(fleet),
-            lost: observed.map(|observed| observed.lost_members(fleet)).unwrap_or_default(),
-            balanced: balanced_nodes(control),
-            loads: PortLoads::of(fleet),
-        }
-    }
+pub(super) fn placer<'a>(
+    control: &ControlPlane,
+    fleet: &'a Fleet,
+    incoming: impl IntoIterator<Item = &'a AppSpec>,
+) -> Placer<'a> {
+    let observed = control.balancers.observed_if_leader();
+    let observed = observed.unwrap_or_else(|| control.reports.observed(std::time::Duration::ZERO));
+    Placer::new(fleet, LivenessSets::of(fleet, &observed), incoming)
+}
 
-    pub(super) fn place(&mut self, spec: &AppSpec) -> Result<Vec<NodeId>, Status> {
-        self.place_preferring(spec, BTreeSet::new())
-    }
-
-    /// Chooses the nodes that run an app, like [`Self::place`]. If the app does not run on any node yet, the
-    /// `preferred` nodes are chosen first.
-    pub(super) fn place_preferring(
-        &mut self,
-        spec: &AppSpec,
-        preferred: BTreeSet<NodeId>,
-    ) -> Result<Vec<NodeId>, Status> {
-        let current = placement::nodes_of(self.fleet, &spec.name);
-        let kept = if current.is_empty() { preferred } else { current.clone() };
-        let nodes = LivenessSets { live: &self.live, lost: &self.lost, balanced: &self.balanced };
-        let mut placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
-        if placed.is_empty() {
-            // A lost node is better than none.
-            let nodes = LivenessSets { lost: &BTreeSet::new(), ..nodes };
-            placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
-        }
-        if placed.is_empty() {
-            let reason = "no active node matches its regions and labels".to_owned();
-            return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why: reason }));
-        }
-        // These replicas are surplus, and go once the balancers have a backend for the app.
-        let mut surplus = hosts::nodes_with_clients(self.fleet, spec, &self.balanced.by_port);
-        surplus.retain(|node| !placed.contains(node) && placement::may_run(self.fleet, spec, *node, true));
-        placed.extend(surplus);
-        for node in placed.iter().filter(|node| !current.contains(node)) {
-            self.loads.add(*node, spec);
-        }
-        Ok(placed)
-    }
+pub(super) fn place(
+    placer: &Placer<'_>,
+    spec: &AppSpec,
+    preferred: BTreeSet<NodeId>,
+) -> Result<Vec<NodeId>, Status> {
+    let why = "no active node matches its regions and labels".to_owned();
+    let placed = Some(placer.place_version(spec, preferred)).filter(|nodes| !nodes.is_empty());
+    placed.ok_or_else(|| rejected(&Rejection::NoPlacement { app: spec.name.clone(), why }))
 }
 
 #[cfg(test)]

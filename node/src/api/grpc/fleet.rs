@@ -13,7 +13,7 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
 use super::{
-    apply::{self, Placer},
+    apply,
     caller_context::CallerContext,
     cluster::request_id,
     fan_out,
@@ -153,8 +153,9 @@ impl fleet_server::Fleet for Service {
         })
         .await?;
         crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;
-        crate::balancer::hosts::check(&fleet, [&*earlier.spec]).map_err(|why| rejected(&why))?;
-        let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
+        apply::check_in_fleet(&fleet, &[&earlier.spec])?;
+        let spec = &*earlier.spec;
+        let placed = apply::place(&apply::placer(&caller.control, &fleet, [spec]), spec, Default::default())?;
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
         match caller.propose(request_id(request.request), authorized.bind(change)).await? {
@@ -607,6 +608,16 @@ impl fleet_server::Fleet for Service {
             ..v1::Drain::default()
         });
         Ok(Response::new(describe(node).unwrap_or(v1::Node { drain, ..before })))
+    }
+
+    async fn set_ports(&self, request: Request<v1::SetPortsRequest>) -> RpcResult<v1::SetPortsReply> {
+        let (caller, request) = on_leader!(self, request, client, set_ports);
+        super::ports::set(&caller, request).await.map(Response::new)
+    }
+
+    async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> RpcResult<v1::RebalanceReply> {
+        let (caller, _) = on_leader!(self, request, client, rebalance);
+        super::rebalance::begin(&caller).await.map(Response::new)
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesReply> {

@@ -217,7 +217,7 @@ impl Peer for Service {
             accepted,
             let_go,
             stop_blockers: control.balancers.stop_blockers_of(from, wants_to_stop && !stopping),
-            outranked: Some(cluster::convert::outranked_to_pb(&control.balancers.outranked(from, &rotation))),
+            advice: Some(cluster::convert::advice_to_pb(control.balancers.advice(from, &rotation))),
             applied: replica.fleet().index,
             can_commit: replica.leader_term().is_some() && replica.has_quorum(),
             takes_changes: true,

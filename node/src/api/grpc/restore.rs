@@ -13,7 +13,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::info;
 
 use self::plan::{Clocks, Plan, RestoreIssue};
-use super::{apply::Placer, caller_context::CallerContext, modules, targets};
+use super::{apply, caller_context::CallerContext, modules, targets};
 use crate::{
     api::{context::ControlPlane, convert},
     bundles::{self, Bundles},
@@ -293,9 +293,10 @@ fn build_plan(
             drop(fleet.expect_module(*digest, module.size));
         }
     }
-    let mut placer = Placer::new(control, &fleet);
+    let restored = saved.apps.values().filter(|app| !app.deleted).map(|app| &**saved.current_spec(app));
+    let placer = apply::placer(control, &fleet, restored);
     let place = |spec: &_, preferred| {
-        placer.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
+        apply::place(&placer, spec, preferred).map_err(|status| status.message().to_owned())
     };
     let observed = control.reports.observed_if_leader();
     plan::plan(

@@ -1,7 +1,11 @@
 //! gRPC response streams that stay open while the client watches for changes: load balancer configuration exports,
 //! cluster events and rollout progress.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, GenerationId, Rejection, Timestamp};
@@ -14,9 +18,10 @@ use super::fleet::{app_name, find_app, find_visible_app};
 use crate::{
     api::{context::ControlPlane, convert, fleet_health::current_waits},
     balancer::{
+        clients::{Transports, check_export},
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export, Program},
-        hosts,
+        groups::Selection,
     },
     coordinator::plan::WaitStatus,
     error::{ApiError, rejected},
@@ -39,6 +44,7 @@ pub(super) struct ExportWatch {
     replica: Arc<Replica>,
     services: watch::Receiver<Arc<Services>>,
     apps: BTreeSet<AppName>,
+    labels: BTreeMap<String, String>,
     request: v1::ExportRequest,
     last: Option<Export>,
 }
@@ -50,7 +56,9 @@ impl ExportWatch {
         for app in &apps {
             find_app(&replica.fleet(), app)?;
         }
-        Ok(Self { services: control.balancers.subscribe_to_services(), replica, apps, request, last: None })
+        let (services, labels) =
+            (control.balancers.subscribe_to_services(), request.labels.clone().into_iter().collect());
+        Ok(Self { replica, services, apps, labels, request, last: None })
     }
 
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
@@ -67,8 +75,8 @@ impl ExportWatch {
                 && let Some(export) = this.export(&services)
                 && this.last.as_ref() != Some(&export)
             {
-                if let Some(reason) = this.ambiguity() {
-                    return Some((Err(Status::failed_precondition(reason)), None));
+                if let Err(reason) = this.check() {
+                    return Some((Err(ApiError::UnsafeBalancer(reason).into()), None));
                 }
                 let (text, notes) = (export.text.clone(), export.notes.clone());
                 this.last = Some(export);
@@ -84,31 +92,41 @@ impl ExportWatch {
         }
     }
 
-    /// Returns why a complete file would send the clients of one app to another.
-    fn ambiguity(&self) -> Option<String> {
-        use v1::export_request::Format::{Envoy, Haproxy, Nginx};
-        let is_complete =
-            !self.request.servers_only && matches!(self.request.format(), Haproxy | Nginx | Envoy);
-        let is_included = |app: &AppName| is_complete && (self.apps.is_empty() || self.apps.contains(app));
+    /// Fails if a load balancer with this export would send clients to nodes without their app, or hide their addresses.
+    fn check(&self) -> Result<(), String> {
+        use v1::export_request::Format;
+        let transports = match self.request.format() {
+            Format::Haproxy => Transports::Tcp,
+            Format::Nginx | Format::Envoy => Transports::TcpAndUdp,
+            Format::Unspecified | Format::Json | Format::PrometheusSd => return Ok(()),
+        };
         let fleet = self.replica.fleet();
-        hosts::ambiguity(&fleet, fleet.apps.keys().filter(|app| is_included(app)), is_included)
+        self.selection().check(&fleet)?;
+        if self.request.hide_clients { Ok(()) } else { check_export(&fleet, self.selection(), transports) }
+    }
+
+    fn selection(&self) -> Selection<'_> {
+        Selection { apps: &self.apps, labels: &self.labels }
     }
 
     /// Renders the configuration for an external load balancer. Returns `None` until this leader has received a status
     /// report from every node.
     fn export(&self, services: &Services) -> Option<Export> {
         use v1::export_request::Format;
-        let selected = services.for_apps(&self.apps);
+        let fleet = self.replica.fleet();
+        let selected = services.select(&fleet, self.selection());
         let unknown = |endpoint: &Endpoint| endpoint.state == EndpointState::Unknown;
         if selected.iter().flat_map(|service| &service.endpoints).any(unknown) {
             return None;
         }
-        let fleet = self.replica.fleet();
-        let render = if self.request.servers_only { export::servers_only } else { export::complete };
+        let render = |program| match self.request.servers_only {
+            true => export::servers_only(program, &selected),
+            false => export::complete(program, &fleet, self.selection(), &selected),
+        };
         Some(match self.request.format() {
-            Format::Haproxy => render(Program::Haproxy, &fleet, &selected),
-            Format::Nginx => render(Program::Nginx, &fleet, &selected),
-            Format::Envoy => render(Program::Envoy, &fleet, &selected),
+            Format::Haproxy => render(Program::Haproxy),
+            Format::Nginx => render(Program::Nginx),
+            Format::Envoy => render(Program::Envoy),
             Format::Unspecified | Format::Json => {
                 Export { text: export::service_list(&selected, services.index), notes: Vec::new() }
             }

@@ -19,12 +19,14 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// The full names of the gRPC API's protobuf `bytes` fields that contain JSON.
-const JSON_FIELDS: [&str; 5] = [
+const JSON_FIELDS: [&str; 7] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",
     "flotilla.v1.HistoryEntry.spec",
     "flotilla.v1.NameIssuerRequest.settings",
     "flotilla.v1.PlanAppsRequest.acme",
+    "flotilla.v1.PlanAppsRequest.ports",
+    "flotilla.v1.SetPortsRequest.ports",
 ];
 /// The protobuf field that holds the spec of an app to apply. In JSON requests it accepts the same shorthand syntax as
 /// a spec file.

@@ -145,12 +145,9 @@ impl OldProcess {
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
-        let Handoff { node, fleet_bytes, apps, own, ticket_keys, checks, auth_bytes } =
+        let Handoff { node, fleet_bytes, apps, own, ticket_keys, auth_bytes } =
             self.channel.receive().context("failed to receive the handoff")?;
         context.ticket_keys.import(ticket_keys);
-        if let Some(checks) = checks {
-            context.checks.restore(checks);
-        }
         let fleet =
             self.channel.receive_bytes(fleet_bytes).context("failed to receive the final fleet state")?;
         let auth = self.channel.receive_bytes(auth_bytes);

@@ -18,7 +18,7 @@ use std::{
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{balancer::check_history::SavedChecks, cluster::ticket_keys::KeySet};
+use crate::cluster::ticket_keys::KeySet;
 
 /// Maximum number of file descriptors in one message; the kernel allows at most 253.
 const FDS_PER_MESSAGE: usize = 128;
@@ -113,7 +113,6 @@ pub(super) struct Handoff {
     /// The TLS session ticket keys, passed on in a binary upgrade so that the new process can resume the TLS sessions
     /// of the old one.
     pub(super) ticket_keys: KeySet,
-    pub(super) checks: Option<SavedChecks>,
     /// Size in bytes of the proxy's authentication state, which follows the cluster state.
     pub(super) auth_bytes: usize,
 }

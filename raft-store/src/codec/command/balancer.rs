@@ -30,6 +30,8 @@ pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire:
         apps: balancer.apps.iter().map(ToString::to_string).collect(),
         min_interval_ms: u64::try_from(balancer.min_interval.as_millis()).unwrap_or(u64::MAX),
         kind: Some(kind),
+        labels: balancer.labels.clone(),
+        hides_clients: balancer.hides_clients,
     }
 }
 
@@ -53,5 +55,8 @@ pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, B
     };
     let apps = wire.apps.iter().map(|app| read_app_name(app)).collect::<Result<_, _>>()?;
     let min_interval = Duration::from_millis(wire.min_interval_ms);
-    Ok((wire.name, Balancer { apps, min_interval, kind }))
+    Ok((
+        wire.name,
+        Balancer { apps, labels: wire.labels, hides_clients: wire.hides_clients, min_interval, kind },
+    ))
 }

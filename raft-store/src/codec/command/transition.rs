@@ -42,6 +42,9 @@ pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coor
             let drain = wire::AdvanceDrain { node: node.0, phase, why: why.clone() };
             (None, no_generation, Wire::AdvanceDrain(drain))
         }
+        Transition::FailDrain { node, why } => {
+            (None, no_generation, Wire::FailDrain(wire::Note { node: node.0, message: why.clone() }))
+        }
         Transition::RecordPresence { node, presence, why } => {
             let presence = wire::Presence::from(*presence).into();
             let update = wire::RecordPresence { node: node.0, presence, why: why.clone() };
@@ -147,6 +150,9 @@ pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition
         }
         wire::Transition::AdvanceDrain(wire::AdvanceDrain { node, phase, why }) => {
             Transition::AdvanceDrain { node: NodeId(node), phase: read_drain_phase(phase)?, why }
+        }
+        wire::Transition::FailDrain(wire::Note { node, message }) => {
+            Transition::FailDrain { node: NodeId(node), why: message }
         }
         wire::Transition::RecordPresence(wire::RecordPresence { node, presence: number, why }) => {
             Transition::RecordPresence { node: NodeId(node), presence: read_liveness(number)?, why }

@@ -22,7 +22,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -69,6 +69,9 @@ pub(crate) enum Change {
     PutBalancer(PutBalancer),
     #[prost(string, tag = "21")]
     RemoveBalancer(String),
+    /// JSON.
+    #[prost(bytes = "vec", tag = "22")]
+    SetPorts(Vec<u8>),
     #[prost(message, tag = "40")]
     FoundCluster(FoundCluster),
     #[prost(message, tag = "41")]
@@ -200,7 +203,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 125, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -266,6 +269,9 @@ pub(crate) struct RestoreApp {
     pub(crate) sync: Option<super::fleet::wire::SyncState>,
     #[prost(message, repeated, tag = "5")]
     pub(crate) chosen: Vec<super::fleet::wire::ChosenTarget>,
+    /// JSON.
+    #[prost(bytes = "vec", optional, tag = "6")]
+    pub(crate) port_trust: Option<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -501,6 +507,10 @@ pub(crate) struct Balancer {
     pub(crate) min_interval_ms: u64,
     #[prost(oneof = "BalancerKind", tags = "4, 5, 6, 7, 8")]
     pub(crate) kind: Option<BalancerKind>,
+    #[prost(btree_map = "string, string", tag = "9")]
+    pub(crate) labels: std::collections::BTreeMap<String, String>,
+    #[prost(bool, tag = "10")]
+    pub(crate) hides_clients: bool,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -568,7 +578,7 @@ pub(crate) struct Coordinate {
     pub(crate) generation: u64,
     #[prost(
         oneof = "Transition",
-        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31, 32, 33, 34, 35"
+        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub(crate) transition: Option<Transition>,
 }
@@ -613,6 +623,8 @@ pub(crate) enum Transition {
     Replace(Empty),
     #[prost(message, tag = "35")]
     ChooseTarget(crate::codec::fleet::wire::ChosenTarget),
+    #[prost(message, tag = "36")]
+    FailDrain(Note),
 }
 
 #[derive(Clone, PartialEq, Message)]

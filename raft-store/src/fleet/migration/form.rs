@@ -25,7 +25,10 @@ impl Form {
     pub(super) fn of(change: &Change) -> Self {
         match change {
             Change::By { change, .. } | Change::InTeam { change, .. } => Self::of(change),
-            Change::ApplyApps { .. } | Change::SyncApps { .. } | Change::AmendApp { .. } => Self::Apply,
+            Change::ApplyApps { .. }
+            | Change::SyncApps { .. }
+            | Change::AmendApp { .. }
+            | Change::SetPorts { .. } => Self::Apply,
             Change::Finalize => Self::Finalize,
             Change::RestoreApps { .. }
             | Change::Restore(RestoreChange::DeferBalancer { .. } | RestoreChange::PrependVersion { .. }) => {
@@ -33,6 +36,12 @@ impl Form {
             }
             Change::Restore(RestoreChange::ReservePorts { apps }) => {
                 if apps.values().all(|reserved| reserved.hosts.is_empty()) { Self::Old } else { RESTORE }
+            }
+            Change::PutBalancer { balancer, .. } => {
+                match balancer.labels.is_empty() && !balancer.hides_clients {
+                    true => Self::Old,
+                    false => Self::New("a balancer with `--label` or `--hide-clients`"),
+                }
             }
             Change::Trust(change) => of_trust(change),
             Change::Certificate(change) => of_certificate(change),
@@ -71,7 +80,6 @@ impl Form {
             | Change::SetTarget { .. }
             | Change::SetServingTarget { .. }
             | Change::PurgeCache(_)
-            | Change::PutBalancer { .. }
             | Change::RemoveBalancer { .. }
             | Change::RecordSyncEvent { .. }
             | Change::TakeControl { .. } => Self::Old,
@@ -162,6 +170,7 @@ pub(super) fn of_transition(transition: &Transition) -> Form {
         Transition::AwaitPromotion { .. } | Transition::Adopt { .. } | Transition::Replace { .. } => {
             Form::New("a step of a rollout")
         }
+        Transition::FailDrain { .. } => Form::New("the failure of a drain"),
         Transition::ChooseTarget { .. } => Form::New("the choice of a failover pool"),
     }
 }

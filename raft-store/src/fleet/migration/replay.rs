@@ -1,8 +1,9 @@
 //! The rules of the state machine that earlier releases lacked. Their logs replay without them.
 
 use flotilla_spec::{
-    Listen, Tls,
+    Listen, TRUST_MISMATCH, Tls,
     migration::{acme_needs_level_4, needs_level_4},
+    settings_mismatch,
 };
 
 use super::{Fleet, FormatLevel};
@@ -28,6 +29,8 @@ pub(in crate::fleet) enum Rule {
     StoredWriters,
     /// A new version waits behind a candidate that has traffic.
     WaitingVersions,
+    /// The listeners of a port take its settings, and need not repeat them.
+    PortTrust,
 }
 
 impl Fleet {
@@ -42,7 +45,7 @@ impl Fleet {
                 | Rule::AutoscaleAfterFailure
                 | Rule::AuthTargetOverrides => self.supported_level() >= FormatLevel::V0_5,
                 Rule::GrantedPortsLast => self.has_level(FormatLevel::V0_5),
-                Rule::StoredWriters | Rule::WaitingVersions => false,
+                Rule::StoredWriters | Rule::WaitingVersions | Rule::PortTrust => false,
             }
     }
 
@@ -66,6 +69,25 @@ impl Fleet {
     pub(in crate::fleet) fn start_clock(&mut self, now: Timestamp) {
         if self.follows(Rule::MonotonicClock) {
             self.time = self.latest_timestamp().max(now);
+        }
+    }
+
+    /// Why two listeners cannot share a port. With [`Rule::PortTrust`], `resolve_port_trust` compares whom they trust.
+    pub(in crate::fleet) fn listener_mismatch(&self, one: &Listen, other: &Listen) -> Option<&'static str> {
+        let mismatch = settings_mismatch(one, other).filter(|reason| *reason != TRUST_MISMATCH);
+        let is_proxy_header = |listen: &Listen| {
+            listen
+                .client_ip_header
+                .as_ref()
+                .is_some_and(|name| name.eq_ignore_ascii_case(Listen::PROXY_HEADER))
+        };
+        if mismatch.is_some() || self.follows(Rule::PortTrust) {
+            mismatch
+        } else if one.trust() != other.trust() {
+            Some(TRUST_MISMATCH)
+        } else {
+            (!one.trusted_proxies.is_empty() && is_proxy_header(one) != is_proxy_header(other))
+                .then_some("only one has `client_ip_header = \"proxy_protocol\"`")
         }
     }
 

@@ -243,6 +243,8 @@ fn an_inactive_balancer_and_a_reserved_host_are_stored_in_the_form_of_0_5_until_
         log.upgrade(1);
         let balancer = Balancer {
             apps: [].into(),
+            labels: Default::default(),
+            hides_clients: false,
             min_interval: Default::default(),
             kind: BalancerKind::Nginx { node: NODE },
         };

@@ -840,6 +840,8 @@ fn a_node_that_has_left_loses_its_assignments_and_ports() {
 fn balancer(kind: BalancerKind, apps: &[usize]) -> Balancer {
     Balancer {
         apps: apps.iter().map(|app| name(*app)).collect(),
+        labels: Default::default(),
+        hides_clients: false,
         min_interval: std::time::Duration::ZERO,
         kind,
     }
@@ -1379,7 +1381,14 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
         let (past, version) = (history_of(&spec, past), past + 2);
         let apply = ApplyApp { spec, if_version: None, placed: vec![N1, N2] };
         Change::RestoreApps {
-            apps: vec![RestoreApp { apply, version, past, sync: None, chosen: Default::default() }],
+            apps: vec![RestoreApp {
+                apply,
+                version,
+                past,
+                sync: None,
+                chosen: Default::default(),
+                port_trust: Default::default(),
+            }],
         }
     };
     let versions = |scenario: &Scenario| {

@@ -247,7 +247,11 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
         arbitrary_node().prop_map(|node| BalancerKind::Nginx { node }),
     ];
     (proptest::collection::btree_set(arbitrary_app(), 0..3), 0..90_000_u64, kind).prop_map(
-        |(apps, interval, kind)| Balancer { apps, min_interval: Duration::from_millis(interval), kind },
+        |(apps, interval, kind)| Balancer {
+            apps,
+            min_interval: Duration::from_millis(interval),
+            ..Balancer::new(kind)
+        },
     )
 }
 
@@ -344,6 +348,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         version,
         sync: None,
         chosen: Default::default(),
+        port_trust: Default::default(),
     });
     prop_oneof![
         1 => arbitrary_member().prop_map(|member| Change::InitCluster {

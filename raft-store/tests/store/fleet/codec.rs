@@ -111,7 +111,11 @@ fn every_command() -> Batch {
     ];
     changes.extend(kinds.into_iter().zip(1..).map(|(kind, number)| Change::PutBalancer {
         name: format!("lb-{number}"),
-        balancer: Balancer { apps: [name(1)].into(), min_interval: Duration::from_millis(number), kind },
+        balancer: Balancer {
+            apps: [name(1)].into(),
+            min_interval: Duration::from_millis(number),
+            ..Balancer::new(kind)
+        },
         replace: number == 2,
     }));
     changes.push(Change::RemoveBalancer { name: "lb-4".to_owned() });
@@ -218,7 +222,14 @@ fn the_encoding_of_restored_apps_is_stable() {
     let past = history_of(&spec, 2);
     let apply = ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] };
     let batch_with = |chosen| {
-        let app = RestoreApp { apply: apply.clone(), version: 4, past: past.clone(), sync: None, chosen };
+        let app = RestoreApp {
+            apply: apply.clone(),
+            version: 4,
+            past: past.clone(),
+            sync: None,
+            chosen,
+            port_trust: Default::default(),
+        };
         Batch(vec![Command {
             request: None,
             time: Timestamp(7),

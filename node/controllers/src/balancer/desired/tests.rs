@@ -100,10 +100,8 @@ fn a_shared_port_outlives_its_apps_and_their_targets_but_needs_all_of_them_loade
     check(&scenario, &WEB, ALL_READY);
     scenario.report_assignments();
     check(&scenario, &["tcp_8080.blog"], "n2:8080 Ready");
-    // No other node outranks it, because the balancers are seen to have only this one.
-    scenario.report(N2).rotation.is_polled = true;
     scenario.fail_targets(N2, "web");
-    check(&scenario, &["tcp_8080"], ALL_READY);
+    check(&scenario, &WEB, ALL_READY);
     scenario.report(N3).rotation.incomplete_ports = Arc::new([PortId::tcp(8080)].into());
     check(&scenario, &["tcp_8080"], "n1:8080 Ready, n2:8080 Ready, n3:8080 Down");
     scenario.log.apply(Change::DeleteApp { app: app("web"), if_version: None }).unwrap();

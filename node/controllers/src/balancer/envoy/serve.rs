@@ -276,7 +276,7 @@ impl<S: Session> Responder<S> {
 fn visible(state: &Balancers, balancer: &str, services: &Services) -> Option<BTreeMap<String, Arc<Service>>> {
     let fleet = state.replica.fleet();
     let settings = fleet.balancers.get(balancer).filter(|_| services.index > 0)?;
-    let visible = services.for_apps(&settings.apps).into_iter();
+    let visible = services.select(&fleet, crate::balancer::groups::Selection::of(settings)).into_iter();
     Some(visible.map(|service| (service.name.clone(), Arc::new(service))).collect())
 }
 

@@ -1,13 +1,11 @@
 //! Renders Envoy's configuration as JSON. That has no comments, so what the user should know is in the notes.
 
-use std::collections::BTreeMap;
-
 use flotilla_spec::Protocol;
 use serde_json::{Value, json};
 
 use super::{
     Export, client_address_note,
-    layout::{Backend, Frontend, Layout, Server},
+    layout::{Backend, Layout, Server},
     pretty,
 };
 use crate::balancer::desired::{EndpointState, Service};
@@ -16,16 +14,14 @@ const TYPES: &str = "type.googleapis.com/envoy";
 
 /// Renders a static bootstrap.
 pub(super) fn complete(layout: &Layout<'_>) -> Export {
-    let (frontends, lost_routes): (Vec<_>, Vec<_>) =
-        layout.frontends.iter().map(|frontend| frontend.without_host_header("Envoy")).unzip();
     let document = json!({
         "static_resources": {
-            "listeners": frontends.iter().map(|one| listener(one, layout.idle_hours)).collect::<Vec<_>>(),
+            "listeners": layout.frontends().map(|one| listener(one, layout.idle_hours)).collect::<Vec<_>>(),
             "clusters": layout.backends.iter().map(|one| cluster(one, layout)).collect::<Vec<_>>(),
         }
     });
     let notes = layout.backends.iter().filter_map(|backend| note(backend.service));
-    let notes = notes.chain(lost_routes.into_iter().flatten()).chain(layout.unchecked.clone());
+    let notes = notes.chain(layout.unchecked.clone());
     Export { text: pretty(&document), notes: notes.collect() }
 }
 
@@ -36,7 +32,7 @@ pub(super) fn load_assignments<'a>(services: impl Iterator<Item = &'a Service>) 
         let mut assignment = load_assignment(&Backend::current(service));
         assignment["@type"] = json!(format!("{TYPES}.config.endpoint.v3.ClusterLoadAssignment"));
         resources.push(assignment);
-        notes.extend(note(service).filter(|_| service.is_primary()));
+        notes.extend(note(service));
     }
     Export { text: pretty(&json!({ "resources": resources })), notes }
 }
@@ -45,45 +41,25 @@ fn note(service: &Service) -> Option<String> {
     Some(client_address_note(service).join(" ")).filter(|note| !note.is_empty())
 }
 
-fn listener(Frontend { port, routes, default, .. }: &Frontend<'_>, idle_hours: u64) -> Value {
+fn listener(port: &Service, idle_hours: u64) -> Value {
     if port.is_udp() {
         return udp_listener(port);
     }
-    let chain = |cluster: &str| {
-        json!({
-            "filters": [{
-                "name": "envoy.filters.network.tcp_proxy",
-                "typed_config": {
-                    "@type": format!("{TYPES}.extensions.filters.network.tcp_proxy.v3.TcpProxy"),
-                    "stat_prefix": cluster,
-                    "cluster": cluster,
-                    "idle_timeout": format!("{}s", idle_hours * 3600),
-                    "max_connect_attempts": 3,
-                },
-            }],
-        })
-    };
-    let mut hosts = BTreeMap::<&str, Vec<&str>>::new();
-    for (host, backend) in routes {
-        hosts.entry(&backend.name).or_default().push(host);
-    }
-    let routed = hosts.into_iter().map(|(cluster, hosts)| {
-        let mut chain = chain(cluster);
-        chain["filter_chain_match"] = json!({ "server_names": hosts });
-        chain
+    let filter = json!({
+        "name": "envoy.filters.network.tcp_proxy",
+        "typed_config": {
+            "@type": format!("{TYPES}.extensions.filters.network.tcp_proxy.v3.TcpProxy"),
+            "stat_prefix": port.name,
+            "cluster": port.name,
+            "idle_timeout": format!("{}s", idle_hours * 3600),
+            "max_connect_attempts": 3,
+        },
     });
-    let mut listener = json!({
+    json!({
         "name": port.name,
         "address": { "socket_address": { "address": "0.0.0.0", "port_value": port.port } },
-        "filter_chains": routed.chain([chain(&default.name)]).collect::<Vec<_>>(),
-    });
-    if !routes.is_empty() {
-        listener["listener_filters"] = json!([{
-            "name": "envoy.filters.listener.tls_inspector",
-            "typed_config": { "@type": format!("{TYPES}.extensions.filters.listener.tls_inspector.v3.TlsInspector") },
-        }]);
-    }
-    listener
+        "filter_chains": [{ "filters": [filter] }],
+    })
 }
 
 fn udp_listener(service: &Service) -> Value {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{
     Export, client_address_comment,
-    layout::{Backend, Frontend, Layout, Server},
+    layout::{Backend, Layout, Server},
 };
 use crate::balancer::desired::{Endpoint, EndpointState, Service};
 
@@ -15,7 +15,6 @@ global
     log stdout format raw local0
     # After a reload every server counts as up until its first check.
     max-spread-checks 1ms
-    set-var proc.started_ms date(0,ms)
 
 defaults
     mode tcp
@@ -29,68 +28,20 @@ defaults
     option redispatch 1
 ";
 
-/// A node without an app accepts on a port that the app shares, so no retry covers the time until its first check.
-const AWAIT_CHECKS: &str = "    # In the second after a reload, clients wait for the first checks.
-    tcp-request inspect-delay 500ms
-    tcp-request content accept if { date(0,ms),sub(proc.started_ms) -m int lt 0 gt 1000 } || WAIT_END
-";
-
-const AWAIT_SNI: &str = "    tcp-request inspect-delay 5s
-    tcp-request content accept if { req.ssl_hello_type 1 }
-";
-
-/// Browsers open spare connections. One that went to the default backend unread could reach a node without its app.
-const AWAIT_HEAD: &str = "    tcp-request inspect-delay 60s
-    tcp-request content accept if HTTP
-    tcp-request content reject if { req.len eq 0 }
-";
-
 pub(super) fn complete(layout: &Layout<'_>) -> Export {
     let mut text = format!("{HEAD}    timeout client {0}h\n    timeout server {0}h\n", layout.idle_hours);
-    text.extend(layout.frontends.iter().filter(|frontend| !frontend.port.is_udp()).map(frontend));
-    for one in &layout.backends {
-        text += &backend(one);
-        let is_shared =
-            |of: &Frontend<'_>| of.port.port_id() == one.service.port_id() && !of.routes.is_empty();
-        if one.check.is_some() && one.service.app.is_some() && layout.frontends.iter().any(is_shared) {
-            text += AWAIT_CHECKS;
-        }
-    }
-    let notes = layout.frontends.iter().filter(|one| !one.has_sni && !one.routes.is_empty()).map(|one| {
-        format!(
-            "Not all apps on port {} run on the same nodes, and without TLS HAProxy reads the host only from HTTP/1 heads \
-             below 16 KiB. Give a placed app with gRPC or other HTTP/2 clients TLS, or a port of its own.",
-            one.port.port
-        )
-    });
-    Export { text, notes: notes.chain(layout.unchecked.clone()).collect() }
+    text.extend(layout.frontends().filter(|port| !port.is_udp()).map(frontend));
+    text.extend(layout.backends.iter().map(backend));
+    Export { text, notes: Vec::from_iter(layout.unchecked.clone()) }
 }
 
 pub(super) fn backends<'a>(services: impl Iterator<Item = &'a Service>) -> String {
     services.map(|service| backend(&Backend::current(service))).collect()
 }
 
-fn frontend(Frontend { port, has_sni, routes, default }: &Frontend<'_>) -> String {
+fn frontend(Service { name, port, .. }: &Service) -> String {
     // From version 3.3 on, HAProxy rejects a frontend with the name of a backend.
-    let mut text = format!(
-        "\nfrontend {}_in\n    bind :{}\n    default_backend {}\n",
-        port.name, port.port, default.name
-    );
-    let (await_host, host) =
-        if *has_sni { (AWAIT_SNI, "req.ssl_sni") } else { (AWAIT_HEAD, "req.hdr(host),field(1,:),rtrim(.)") };
-    if !routes.is_empty() {
-        text += "    # Not all apps of this port run on the same nodes.\n";
-        text += await_host;
-    }
-    for (name, backend) in routes {
-        let pattern =
-            name.strip_prefix('*').map_or_else(|| name.clone(), |suffix| format!("-m end {suffix}"));
-        let to = &backend.name;
-        // The app may have been deleted, and its host given to another.
-        let is_up = if backend.app.is_some() { format!(" {{ nbsrv({to}) gt 0 }}") } else { String::new() };
-        let _infallible = writeln!(text, "    use_backend {to} if {{ {host} -i {pattern} }}{is_up}");
-    }
-    text
+    format!("\nfrontend {name}_in\n    bind :{port}\n    default_backend {name}\n")
 }
 
 fn backend(Backend { service, check, servers }: &Backend<'_>) -> String {

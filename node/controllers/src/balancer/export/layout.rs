@@ -1,38 +1,29 @@
 //! Decides the frontends and backends of a complete configuration, whatever the program. Performs no I/O.
 //!
-//! Each port has one frontend and one backend. Only an app that need not run on all nodes gets a backend of its own,
-//! to which the frontend sends the clients of its hosts.
+//! Each fixed port has one frontend and one backend. A port that the fleet allocates has only a backend.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use flotilla_raft_store::{Fleet, GenerationId, PortId};
-use flotilla_spec::{AppSpec, Protocol};
+use flotilla_spec::AppName;
 
-use super::routing::{self, Routing};
 use crate::balancer::{
     desired::{self, Endpoint, EndpointState, Node, Service},
-    hosts, readiness,
+    groups::{Selection, specs_on},
+    hosts::spec_of,
+    readiness,
 };
 
+/// The bounds of a load balancer's idle timeout. HAProxy accepts less than 25 days.
+const IDLE_HOURS_MIN: u64 = 2;
+const IDLE_HOURS_MAX: u64 = 24 * 24;
+
 pub(super) struct Layout<'a> {
-    pub frontends: Vec<Frontend<'a>>,
     pub backends: Vec<Backend<'a>>,
     /// Why the backends cannot check `/readyz`, if they cannot.
     pub unchecked: Option<String>,
     /// How long a TCP connection may be idle.
     pub idle_hours: u64,
-}
-
-pub(super) struct Frontend<'a> {
-    pub port: &'a Service,
-    /// Whether clients name their host in a TLS handshake, and not in a `Host` header.
-    pub has_sni: bool,
-    /// The backend of each host, most specific first. A wildcard begins with `*.`.
-    pub routes: Vec<(String, &'a Service)>,
-    pub default: &'a Service,
 }
 
 pub(super) struct Backend<'a> {
@@ -48,96 +39,58 @@ pub(super) struct Server {
     pub admin: Option<SocketAddr>,
 }
 
+/// A node, with its admin port if that is checked.
+type Listed<'a> = (&'a Node<'a>, Option<SocketAddr>);
+
 impl<'a> Layout<'a> {
     /// For a program that checks `/readyz`.
-    pub(super) fn with_checks(fleet: &Fleet, services: &'a [Service]) -> Self {
+    pub(super) fn with_checks(fleet: &Fleet, selection: Selection<'_>, services: &'a [Service]) -> Self {
         let (nodes, _) = desired::nodes(fleet);
-        match nodes.iter().map(|node| Ok((node, Some(admin_address(node)?)))).collect::<Result<Vec<_>, _>>() {
-            Ok(admins) => {
-                Self::new(fleet, services, Frontend::new, |service| Backend::checked(service, &admins))
+        let nodes = nodes.iter().filter(|node| selection.has_labels(node.member));
+        match nodes.map(|node| Ok((node, Some(admin_address(node)?)))).collect::<Result<Vec<_>, _>>() {
+            Ok(nodes) => {
+                Self::new(fleet, services, |one| Backend::checked(one, &group(fleet, selection, one, &nodes)))
             }
-            Err(reason) => Self {
-                unchecked: Some(reason),
-                ..Self::new(fleet, services, Frontend::unchecked, Backend::current)
-            },
+            Err(reason) => Self { unchecked: Some(reason), ..Self::new(fleet, services, Backend::current) },
         }
     }
 
     /// For a program that tries another node when one refuses a connection.
-    pub(super) fn without_checks(fleet: &Fleet, services: &'a [Service]) -> Self {
+    pub(super) fn without_checks(fleet: &Fleet, selection: Selection<'_>, services: &'a [Service]) -> Self {
         let (nodes, _) = desired::nodes(fleet);
         let nodes: Vec<_> = nodes.iter().map(|node| (node, None)).collect();
-        // A node without an app still accepts on a port that the app shares, and no node refuses a datagram.
-        Self::new(fleet, services, Frontend::unchecked, |service| {
-            match service.app.is_none() && !service.is_udp() {
-                true => Backend::listed(service, &nodes),
-                false => Backend::current(service),
-            }
+        // No node refuses a datagram.
+        Self::new(fleet, services, |one| match one.app.is_none() && !one.is_udp() {
+            true => Backend::listed(one, &group(fleet, selection, one, &nodes)),
+            false => Backend::current(one),
         })
     }
 
-    fn new(
-        fleet: &Fleet,
-        services: &'a [Service],
-        frontend: impl Fn(&Fleet, &'a Service, &[&'a Service]) -> Frontend<'a>,
-        backend: impl Fn(&'a Service) -> Backend<'a>,
-    ) -> Self {
+    fn new(fleet: &Fleet, services: &'a [Service], backend: impl Fn(&'a Service) -> Backend<'a>) -> Self {
         let services = with_apps(services);
-        let mut apps = BTreeMap::<PortId, Vec<&Service>>::new();
-        for service in services.iter().filter(|one| !one.is_primary()) {
-            apps.entry(service.port_id()).or_default().push(service);
-        }
-        let ports = services.iter().filter(|service| service.app.is_none());
-        let frontends: Vec<_> = ports.map(|port| frontend(fleet, port, &apps[&port.port_id()])).collect();
-        let routed =
-            frontends.iter().flat_map(|one| one.routes.iter().map(|(_, to)| *to).chain([one.default]));
-        let routed: BTreeSet<&String> = routed.map(|service| &service.name).collect();
-        let backends =
-            services.iter().filter(|service| service.is_primary() || routed.contains(&service.name));
-        let idle_hours =
-            services.iter().filter_map(|one| Some(routing::idle_hours(fleet, one.app.as_ref()?)));
-        let idle_hours = idle_hours.fold(routing::IDLE_HOURS_MIN, u64::max);
-        Self { backends: backends.copied().map(backend).collect(), frontends, unchecked: None, idle_hours }
+        let idle_hours = services.iter().filter_map(|one| Some(idle_hours(fleet, one.app.as_ref()?)));
+        let idle_hours = idle_hours.fold(IDLE_HOURS_MIN, u64::max);
+        let backends = services.into_iter().filter(|service| service.is_primary()).map(backend).collect();
+        Self { backends, unchecked: None, idle_hours }
+    }
+
+    pub(super) fn frontends(&self) -> impl Iterator<Item = &'a Service> {
+        self.backends.iter().map(|backend| backend.service).filter(|service| service.app.is_none())
     }
 }
 
-impl<'a> Frontend<'a> {
-    /// `apps` has the service of each app on the port.
-    fn new(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        let newest = apps.iter().filter_map(|service| hosts::spec_of(fleet, service.app.as_ref()?));
-        let specs: Vec<_> = newest.chain(apps.iter().filter_map(|service| spec_of(fleet, service))).collect();
-        let by_app: BTreeMap<_, _> = apps.iter().map(|service| (service.app.as_ref(), *service)).collect();
-        let backend = |app| by_app.get(&app).copied().unwrap_or(port);
-        let Routing { routes, default } = Routing::new(fleet, port.port_id(), &specs);
-        let mut listeners = specs.iter().flat_map(|spec| routing::listeners_on(spec, port.port_id()));
-        Self {
-            port,
-            has_sni: listeners.all(|listen| listen.tls.is_some() || listen.protocol == Protocol::Tcp),
-            routes: routes.into_iter().map(|(host, app)| (host, backend(app))).collect(),
-            default: backend(default),
-        }
-    }
-
-    /// Without checks, the backend of an app cannot follow it. The nodes that lack the only app of a port refuse
-    /// connections, so that of the port does.
-    fn unchecked(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        let is_shared = apps.len() > 1 || routing::specs_on(fleet, port.port_id()).len() > 1;
-        Self::new(fleet, port, if is_shared { apps } else { &[] })
-    }
-
-    /// Returns the frontend for a program that cannot read a `Host` header, and a note if that loses routes.
-    pub(super) fn without_host_header(&self, program: &str) -> (Self, Option<String>) {
-        let Self { port, has_sni, .. } = *self;
-        if has_sni || self.routes.is_empty() {
-            return (Self { routes: self.routes.clone(), ..*self }, None);
-        }
-        let note = format!(
-            "Not all apps on port {} run on the same nodes, and {program} cannot tell their clients apart without TLS, \
-             so some reach a node without their app. Place those apps on all nodes, or give them ports of their own.",
-            port.port
-        );
-        (Self { port, has_sni, routes: Vec::new(), default: port }, Some(note))
-    }
+/// Returns those of `nodes` that may come to serve a service for this load balancer.
+fn group<'a>(
+    fleet: &Fleet,
+    selection: Selection<'_>,
+    service: &Service,
+    nodes: &[Listed<'a>],
+) -> Vec<Listed<'a>> {
+    let specs = specs_on(fleet, service.port_id());
+    let is_listed = |(node, _): &Listed<'_>| {
+        selection.has_node(node.member, &specs) || service.endpoints.iter().any(|one| one.node == node.id)
+    };
+    nodes.iter().copied().filter(is_listed).collect()
 }
 
 impl<'a> Backend<'a> {
@@ -148,7 +101,7 @@ impl<'a> Backend<'a> {
         Self { service, check: None, servers: servers.collect() }
     }
 
-    fn checked(service: &'a Service, admins: &[(&Node<'_>, Option<SocketAddr>)]) -> Self {
+    fn checked(service: &'a Service, admins: &[Listed<'_>]) -> Self {
         let port = (service.port != 0).then(|| format!("port={}", service.port_id()));
         let query: Vec<_> =
             port.into_iter().chain(service.app.iter().map(|app| format!("app={app}"))).collect();
@@ -156,14 +109,14 @@ impl<'a> Backend<'a> {
     }
 
     /// Lists every node that may come to serve the service, whatever its state.
-    fn listed(service: &'a Service, admins: &[(&Node<'_>, Option<SocketAddr>)]) -> Self {
+    fn listed(service: &'a Service, admins: &[Listed<'_>]) -> Self {
         let endpoint_of =
             |node: &Node<'_>| service.endpoints.iter().find(|endpoint| endpoint.node == node.id);
         let has_own_address = admins
             .iter()
             .any(|(node, _)| endpoint_of(node).is_some_and(|one| one.address.ip() != node.address));
         let is_uniform = service.port != 0 && !has_own_address;
-        let server = |&(node, admin): &(&Node<'_>, Option<SocketAddr>)| {
+        let server = |&(node, admin): &Listed<'_>| {
             let usual = is_uniform.then(|| SocketAddr::new(node.address, service.port));
             let endpoint = Endpoint {
                 node: node.id,
@@ -188,12 +141,19 @@ pub(super) fn with_apps(services: &[Service]) -> Vec<&Service> {
 
 /// Whether the app of a service need not run on all nodes.
 pub(super) fn is_restricted(fleet: &Fleet, service: &Service) -> bool {
-    spec_of(fleet, service).is_some_and(|spec| readiness::is_restricted(fleet, spec))
+    let spec = service.app.as_ref().and_then(|app| spec_of(fleet, app));
+    spec.is_some_and(|spec| readiness::is_restricted(fleet, spec))
 }
 
-fn spec_of<'a>(fleet: &'a Fleet, service: &Service) -> Option<&'a AppSpec> {
-    let app = fleet.apps.get(service.app.as_ref()?)?;
-    Some(fleet.serving_spec(app).unwrap_or_else(|| fleet.current_spec(app)))
+/// Returns an idle timeout for the load balancer that outlasts those of an app, so that the app's own ones apply.
+pub(super) fn idle_hours(fleet: &Fleet, app: &AppName) -> u64 {
+    let Some(spec) = spec_of(fleet, app) else { return IDLE_HOURS_MIN };
+    let routes: Vec<_> = spec.route.iter().map(|route| route.timeouts.resolve(&spec.timeouts)).collect();
+    let all = routes.iter().chain([&spec.timeouts]);
+    all.flat_map(|one| [one.effective_response_header(), one.idle, one.stream_idle, one.tcp_idle, one.tunnel])
+        .map(|limit| if limit.is_zero() { IDLE_HOURS_MAX } else { limit.as_secs() / 3600 + 1 })
+        .fold(IDLE_HOURS_MIN, u64::max)
+        .min(IDLE_HOURS_MAX)
 }
 
 /// Returns the address at which a balancer reaches `/readyz` of a node, or why there is none.

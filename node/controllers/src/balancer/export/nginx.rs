@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{
     Export, client_address_comment,
-    layout::{Backend, Frontend, Layout},
+    layout::{Backend, Layout},
 };
 use crate::balancer::desired::{Endpoint, EndpointState, Service};
 
@@ -24,12 +24,7 @@ stream {
 
 /// `is_placed` says whether a port has an app that need not run on all nodes.
 pub(super) fn complete(layout: &Layout<'_>, is_placed: impl Fn(&Service) -> bool) -> Export {
-    let (frontends, notes): (Vec<_>, Vec<_>) =
-        layout.frontends.iter().map(|frontend| frontend.without_host_header("nginx")).unzip();
     let mut body = String::new();
-    if frontends.iter().any(|frontend| !frontend.routes.is_empty()) {
-        body += "# For host names of any length.\nmap_hash_bucket_size 512;\n";
-    }
     for backend in &layout.backends {
         body += &client_address_comment(backend.service, "");
         // nginx finds a node that is down by itself, and the file must not keep it out after its return.
@@ -42,7 +37,7 @@ pub(super) fn complete(layout: &Layout<'_>, is_placed: impl Fn(&Service) -> bool
         };
         body += &upstream(backend, state_of);
     }
-    body.extend(frontends.iter().map(|frontend| server(frontend, layout.idle_hours)));
+    body.extend(layout.frontends().map(|port| server(port, layout.idle_hours)));
     let body: String = body.lines().flat_map(|line| ["    ", line, "\n"]).collect();
     let pinned = layout
         .backends
@@ -55,10 +50,10 @@ pub(super) fn complete(layout: &Layout<'_>, is_placed: impl Fn(&Service) -> bool
             service.name
         )
     });
-    Export { text: format!("{HEAD}{body}}}\n"), notes: notes.into_iter().flatten().chain(pinned).collect() }
+    Export { text: format!("{HEAD}{body}}}\n"), notes: pinned.collect() }
 }
 
-pub(in crate::balancer) fn upstreams<'a>(services: impl Iterator<Item = &'a Service>) -> String {
+pub(super) fn upstreams<'a>(services: impl Iterator<Item = &'a Service>) -> String {
     let render = |service: &Service| {
         let name = &service.name;
         let comment = match service.accepts_proxy_protocol() {
@@ -72,15 +67,11 @@ pub(in crate::balancer) fn upstreams<'a>(services: impl Iterator<Item = &'a Serv
     services.map(render).collect()
 }
 
-/// nginx rejects an upstream without servers, so this has one that is marked down.
-pub(in crate::balancer) fn empty_upstream(name: &str) -> String {
-    format!("upstream {name} {{\n    least_conn;\n    server 127.0.0.1:1 down;\n}}\n")
-}
-
 fn upstream(backend: &Backend<'_>, state_of: impl Fn(&Endpoint) -> EndpointState) -> String {
     let service = backend.service;
     if backend.servers.is_empty() {
-        return empty_upstream(&service.name);
+        // nginx rejects an upstream without servers.
+        return format!("upstream {} {{\n    least_conn;\n    server 127.0.0.1:1 down;\n}}\n", service.name);
     }
     let (mut servers, mut backups) = (String::new(), String::new());
     for endpoint @ Endpoint { address, weight, .. } in backend.servers.iter().map(|server| &server.endpoint) {
@@ -99,7 +90,7 @@ fn upstream(backend: &Backend<'_>, state_of: impl Fn(&Endpoint) -> EndpointState
     format!("upstream {} {{\n    least_conn;\n{servers}{backups}}}\n", service.name)
 }
 
-fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>, idle_hours: u64) -> String {
+fn server(service: &Service, idle_hours: u64) -> String {
     let (name, port) = (&service.name, service.port);
     if service.is_udp() {
         return format!(
@@ -113,30 +104,11 @@ fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>, idle_h
 "
         );
     }
-    let (map, pass) = match routes.is_empty() {
-        true => (String::new(), format!("proxy_pass {};", default.name)),
-        false => {
-            // A backslash keeps a host from being read as a parameter of `map`.
-            let escape = |host: &str| {
-                if ["default", "hostnames", "include", "volatile"].contains(&host) { "\\" } else { "" }
-            };
-            let lines = routes
-                .iter()
-                .map(|(host, backend)| format!("    {}{host} {};\n", escape(host), backend.name));
-            let map = format!(
-                "# Not all apps of this port run on the same nodes.\nmap $ssl_preread_server_name ${name} {{\n    \
-                 hostnames;\n{}    default {};\n}}\n",
-                lines.collect::<Vec<_>>().concat(),
-                default.name
-            );
-            (map, format!("ssl_preread on;\n    proxy_pass ${name};"))
-        }
-    };
     let header = if service.accepts_proxy_protocol() { "    proxy_protocol on;\n" } else { "" };
     format!(
-        "{map}server {{
+        "server {{
     listen {port} backlog=4096;
-    {pass}
+    proxy_pass {name};
 {header}    proxy_connect_timeout 2s;
     proxy_next_upstream on;
     proxy_timeout {idle_hours}h;

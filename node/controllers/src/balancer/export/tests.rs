@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use flotilla_raft_store::{Change, DrainPhase, Member, NodeId};
+use flotilla_raft_store::{Balancer, BalancerKind, Change, DrainPhase, Member, NodeId};
 
 use super::*;
 use crate::balancer::testing::{Scenario, member, shared};
@@ -20,8 +20,15 @@ fn impaired() -> Scenario {
     scenario
 }
 
+fn with_balancer() -> Scenario {
+    let (mut scenario, balancer) =
+        (Scenario::default(), Balancer::new(BalancerKind::AgentCheck { port: 7402 }));
+    scenario.log.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
+    scenario
+}
+
 fn whole(scenario: &Scenario, program: Program) -> Export {
-    complete(program, &scenario.log.fleet, &scenario.services().services)
+    complete(program, &scenario.log.fleet, Selection::ALL, &scenario.services().services)
 }
 
 #[track_caller]
@@ -32,8 +39,8 @@ fn assert_has(text: &str, part: &str) {
 #[test]
 fn a_list_of_servers_has_the_state_of_each() {
     let scenario = impaired();
-    let [haproxy, nginx, envoy] = PROGRAMS
-        .map(|program| servers_only(program, &scenario.log.fleet, &scenario.services().services).text);
+    let [haproxy, nginx, envoy] =
+        PROGRAMS.map(|program| servers_only(program, &scenario.services().services).text);
     let backend = |name| {
         format!(
             "
@@ -110,31 +117,35 @@ fn an_admin_port_on_loopback_cannot_be_checked_and_a_note_says_so() {
 }
 
 #[test]
-fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
-    let tls = |host: &str| format!(r#"{{"port":443,"protocol":"http","tls":{{}},"hosts":["{host}"]}}"#);
+fn a_file_has_one_backend_for_each_port_with_the_nodes_of_one_group() {
     let mut scenario = Scenario::default();
-    scenario.deploy("web", &format!("{}, {}", tls("www.example.com"), shared(80, "www.example.com")), "");
-    let listen = format!("{}, {}", tls("*.example.com"), shared(80, "shop.example.com"));
-    scenario.apply("shop", &listen, r#","placement":{"replicas":1}"#, &[NodeId(2)]);
+    scenario.label(NodeId(2), "net", "public");
+    scenario.deploy("web", &shared(80, "www.example.com"), "");
+    let before = (scenario.log.fleet.clone(), PROGRAMS.map(|program| whole(&scenario, program)));
+    scenario.deploy("blog", &shared(80, "blog.example.com"), r#","placement":{"replicas":1}"#);
+    assert_eq!(PROGRAMS.map(|program| whole(&scenario, program)), before.1);
+
+    let public = r#","placement":{"require":{"net":"public"}}"#;
+    scenario.apply("shop", &shared(80, "shop.example.com"), public, &[NodeId(2)]);
     scenario.roll_out("shop");
-    let [haproxy, nginx, envoy] = PROGRAMS.map(|program| whole(&scenario, program));
+    let (fleet, shop) = (&scenario.log.fleet, crate::testing::app("shop"));
     assert_has(
-        &haproxy.text,
-        "    use_backend tcp_443 if { req.ssl_sni -i www.example.com }
-    use_backend tcp_443.shop if { req.ssl_sni -i -m end .example.com } { nbsrv(tcp_443.shop) gt 0 }\n",
+        &export_warnings(&before.0, fleet, &[&shop]).concat(),
+        "has app `shop` on node n2, but not on n1",
     );
-    assert_has(
-        &haproxy.text,
-        "use_backend tcp_80.shop if { req.hdr(host),field(1,:),rtrim(.) -i shop.example.com }",
-    );
-    assert_has(&haproxy.text, "accept if HTTP\n    tcp-request content reject if { req.len eq 0 }\n");
-    assert_has(&haproxy.text, "GET /readyz?port=443&app=shop");
-    assert_eq!(haproxy.text.matches("WAIT_END").count(), 2, "only its clients wait for the first checks");
-    assert_has(&nginx.text, "*.example.com tcp_443.shop;");
-    assert_has(&envoy.text, "server_names");
-    for Export { text, notes } in [haproxy, nginx, envoy] {
-        assert!(!text.contains("tcp_443.web"), "{text}");
-        assert_has(&notes.concat(), "Not all apps on port 80 run on the same nodes");
+    let labels = &[("net".to_owned(), "public".to_owned())].into();
+    for selection in
+        [Selection { labels, ..Selection::ALL }, Selection { apps: &[shop].into(), ..Selection::ALL }]
+    {
+        for program in PROGRAMS {
+            let text =
+                complete(program, fleet, selection, &scenario.services().select(fleet, selection)).text;
+            assert_eq!(
+                ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|ip| text.contains(ip)),
+                [false, true, false],
+                "{text}"
+            );
+        }
     }
 }
 
@@ -194,27 +205,13 @@ fn a_listener_on_loopback_changes_no_complete_file() {
 }
 
 #[test]
-fn http3_of_a_placed_app_on_a_shared_port_is_a_warning() {
-    let listen =
-        |host: &str| format!(r#"{{"port":443,"protocol":"http","tls":{{"http3":true}},"hosts":["{host}"]}}"#);
-    for (tables, expected) in [("", false), (r#","placement":{"replicas":3}"#, true)] {
-        let mut scenario = Scenario::default();
-        scenario.deploy("web", &listen("web.example"), "");
-        let before = scenario.log.fleet.clone();
-        scenario.deploy("shop", &listen("shop.example"), tables);
-        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("shop")], true);
-        assert_eq!(warnings.concat().contains("turn `http3` off"), expected, "{warnings:?}");
-    }
-}
-
-#[test]
 fn a_load_balancer_ends_no_connection_before_its_app_would() {
     for (tables, hours) in [
         ("", 2),
         (r#","timeouts":{"tunnel":"8h"}"#, 9),
         (r#","route":[{"timeouts":{"stream_idle":"0s"}}]"#, 576),
     ] {
-        let mut scenario = Scenario::default();
+        let mut scenario = with_balancer();
         let before = scenario.log.fleet.clone();
         scenario.deploy("web", r#""http:80""#, tables);
         let [haproxy, nginx, envoy] = PROGRAMS.map(|program| whole(&scenario, program).text);
@@ -222,23 +219,9 @@ fn a_load_balancer_ends_no_connection_before_its_app_would() {
         assert_has(&nginx, &format!("proxy_timeout {hours}h;"));
         assert_has(&nginx, "proxy_half_close on;");
         assert_has(&envoy, &format!(r#""idle_timeout": "{}s""#, hours * 3600));
-        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")], true);
+        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")]);
         assert_eq!(warnings.concat().contains("idle timeout"), hours > 2);
     }
-}
-
-#[test]
-fn an_export_in_a_rollout_has_the_hosts_of_both_versions_and_a_deletion_outdates_it() {
-    let (mut scenario, tables) = (Scenario::default(), r#","placement":{"replicas":3}"#);
-    scenario.deploy("web", &shared(80, "web.example"), "");
-    scenario.deploy("shop", &shared(80, "old.example"), tables);
-    scenario.apply("shop", &shared(80, "new.example"), tables, &[NodeId(1)]);
-    for host in ["old.example", "new.example"] {
-        assert_has(&whole(&scenario, Program::Haproxy).text, host);
-    }
-    let (before, app) = (scenario.log.fleet.clone(), crate::testing::app("shop"));
-    scenario.log.apply(Change::DeleteApp { app: app.clone(), if_version: None }).unwrap();
-    assert_has(&export_warnings(&before, &scenario.log.fleet, &[&app], true).concat(), "other backends");
 }
 
 #[test]
@@ -246,7 +229,7 @@ fn nginx_tries_a_silent_node_when_all_others_fail() {
     let mut scenario = Scenario::default();
     scenario.deploy("web", "80", "");
     scenario.report(NodeId(2)).age = Duration::from_secs(60);
-    let text = servers_only(Program::Nginx, &scenario.log.fleet, &scenario.services().services).text;
+    let text = servers_only(Program::Nginx, &scenario.services().services).text;
     assert_has(&text, "server 10.0.0.2:80 weight=100 max_fails=1 fail_timeout=5s down;");
     assert_has(&text, "server 10.0.0.2:80 max_fails=0 backup;");
 }
@@ -268,26 +251,11 @@ fn envoy_keeps_only_quic_flows_on_a_node_that_leaves() {
 #[test]
 fn a_port_that_the_balancers_lose_is_a_warning() {
     for (listen, expected) in [("80, 81", false), ("81", true), (r#""tcp:127.0.0.1:80""#, true)] {
-        let mut scenario = Scenario::default();
+        let mut scenario = with_balancer();
         scenario.deploy("web", "80", "");
         let before = scenario.log.fleet.clone();
         scenario.deploy("web", listen, "");
-        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")], true);
+        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")]);
         assert_eq!(warnings.concat().contains("no longer reach `web` on port 80"), expected, "{listen}");
-    }
-}
-
-#[test]
-fn domains_outdate_an_export_and_are_a_warning_if_a_wildcard_could_send_them_elsewhere() {
-    let listen = |host: &str| format!(r#"{{"port":80,"protocol":"http","hosts":["{host}"]}}"#);
-    for (host, expected) in [("web.example", false), ("*.example", true)] {
-        let mut scenario = Scenario::default();
-        scenario.deploy("web", &listen(host), "");
-        scenario.deploy("shop", &listen("shop.test"), r#","placement":{"replicas":3}"#);
-        let before = scenario.log.fleet.clone();
-        scenario.deploy("shop", &listen("shop.test"), r#","placement":{"replicas":3},"domains":{}"#);
-        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("shop")], true);
-        assert_eq!(warnings.concat().contains("the domains of `shop`"), expected, "{warnings:?}");
-        assert_has(&warnings.concat(), "other backends");
     }
 }

@@ -55,8 +55,9 @@ mod tests {
         scenario.deploy("web", "8080, 8443", "");
         scenario.deploy("db", "5432", "");
         let check = |template, apps: &[&str], existing: &[&str], expected: &[&str]| {
-            let services =
-                scenario.services().for_apps(&apps.iter().map(|app| crate::testing::app(app)).collect());
+            let apps = &apps.iter().map(|app| crate::testing::app(app)).collect();
+            let selection = crate::balancer::groups::Selection { apps, labels: &BTreeMap::new() };
+            let services = scenario.services().select(&scenario.log.fleet, selection);
             let existing = existing.iter().map(|name| ((*name).to_owned(), Vec::new())).collect();
             let selected = select(template, &services, &existing);
             let selected: Vec<_> =

@@ -3,10 +3,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::{DrainPhase, PortId};
 
 use super::*;
-use crate::{
-    balancer::testing::{Scenario, shared},
-    cluster::observed::Checks,
-};
+use crate::balancer::testing::Scenario;
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -30,34 +27,20 @@ fn manage(scenario: &mut Scenario, routes: Option<&[(NodeId, Route)]>) {
         Arc::new(vec![ObservedBalancer { name: "edge".to_owned(), routes, ..ObservedBalancer::default() }]);
 }
 
-fn check(scenario: &mut Scenario, node: NodeId, current: &[u16], recent: &[u16]) {
-    let [current_ports, recent_ports] =
-        [current, recent].map(|ports| ports.iter().copied().map(PortId::tcp).collect());
-    let rotation = &mut scenario.report(node).rotation;
-    rotation.is_polled = !current.is_empty();
-    rotation.checks = Arc::new(Checks { current_ports, recent_ports, has_recent: true, ..Checks::default() });
-}
-
-fn check_twice(scenario: &mut Scenario, node: NodeId) {
-    check(scenario, node, &[80], &[80]);
-    let checks = &mut scenario.report(node).rotation.checks;
-    Arc::make_mut(checks).sources.insert(Some(PortId::tcp(80)), 2);
-}
-
 #[test]
 fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
     let (absent, not_up) =
         ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
-    let unchecked = "no balancer checks or uses another node of `web`";
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, &str); 22] = [
+    let cases: [(Setup<'_>, &str); 14] = [
         (&|_| {}, ""),
         (&|it| it.report(N2).age = Duration::from_secs(5), absent),
         (&|it| it.report(N2).stopping = true, absent),
         (&|it| it.fail_targets(N2, "web"), absent),
         (&|it| it.report(N2).rotation.incomplete_ports = Arc::new([PortId::tcp(80)].into()), absent),
-        // Nobody will come.
-        (&|it| it.drain(N2, DrainPhase::LameDuck), ""),
+        // The third node gets the app, unless it cannot.
+        (&|it| it.drain(N2, DrainPhase::LameDuck), absent),
+        (&|it| [N2, NodeId(3)].into_iter().for_each(|node| it.drain(node, DrainPhase::LameDuck)), ""),
         (&|it| it.report(N2).rotation.is_rising = true, not_up),
         (
             &|it| {
@@ -67,44 +50,8 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             },
             not_up,
         ),
-        (&|it| it.report(N1).rotation.is_polled = true, unchecked),
-        (&|it| check(it, N1, &[], &[80]), unchecked),
-        (
-            &|it| [(N1, 80), (N2, 81)].into_iter().for_each(|(node, port)| check(it, node, &[port], &[port])),
-            unchecked,
-        ),
-        (&|it| [N1, N2].into_iter().for_each(|node| check(it, node, &[80], &[80])), ""),
-        // Only the standby of a pair has the other node.
-        (
-            &|it| {
-                check_twice(it, N1);
-                check(it, N2, &[80], &[80]);
-            },
-            "fewer balancers check the other nodes of `web` than this one",
-        ),
-        (&|it| [N1, N2].into_iter().for_each(|node| check_twice(it, node)), ""),
-        // Clients arrive, but no checks.
-        (&|it| check(it, N1, &[], &[]), unchecked),
-        (
-            &|it| {
-                check(it, N1, &[], &[]);
-                it.report(N2).rotation.has_clients = true;
-            },
-            "",
-        ),
-        (
-            &|it| {
-                check(it, N1, &[80], &[80]);
-                [N1, N2].into_iter().for_each(|node| it.fail_targets(node, "web"));
-            },
-            unchecked,
-        ),
-        (
-            &|it| {
-                it.report(N1).rotation.checks = Arc::new(Checks { is_incomplete: true, ..Checks::default() })
-            },
-            "it has only just started, and may not have seen every balancer",
-        ),
+        // A node that cannot follow the log is out of the balancers.
+        (&|it| it.report(N2).is_unreachable = true, absent),
         (&|it| manage(it, None), "the state of balancer edge is unknown"),
         (
             &|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Possible)])),
@@ -133,7 +80,7 @@ fn a_gap_in_its_reports_does_not_release_a_node_that_has_no_successor() {
     ];
     for (number, (change, is_held)) in cases.into_iter().enumerate() {
         let mut scenario = two_replicas();
-        check(&mut scenario, N1, &[80], &[80]);
+        scenario.report(N2).rotation.is_rising = true;
         change(&mut scenario);
         assert_eq!(!leaving(&scenario).drain_blockers(|_| true).is_empty(), is_held, "case {number}");
     }
@@ -154,37 +101,4 @@ fn a_node_has_not_left_while_a_balancer_may_route_to_it_or_is_unknown() {
     manage(&mut scenario, None);
     Arc::make_mut(&mut scenario.observed.balancers)[0].apps.insert(crate::testing::app("mail"));
     assert!(leaving(&scenario).routing_blockers().is_empty(), "the balancer is for another app");
-}
-
-#[test]
-fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
-    let (mut scenario, web) = (Scenario::default(), AppName::parse("web").unwrap());
-    let is_held = |scenario: &Scenario| leaving(scenario).missing_backend(&web).is_some();
-    for (name, is_shared) in [("web", false), ("blog", true)] {
-        let listen = shared(80, &format!("{name}.example"));
-        scenario.apply(name, &listen, r#","placement":{"replicas":2}"#, &[N1, N2]);
-        scenario.roll_out(name);
-        check(&mut scenario, N1, &[], &[]);
-        assert!(!is_held(&scenario));
-        check(&mut scenario, N1, &[80], &[80]);
-        assert_eq!(is_held(&scenario), is_shared);
-        check(&mut scenario, N1, &[], &[80]);
-        assert_eq!(is_held(&scenario), is_shared, "the balancer restarts");
-    }
-    for (backend, route, expected) in
-        [("tcp_80.web", Route::Up, false), ("tcp_80.web", Route::Possible, true), ("tcp_80", Route::Up, true)]
-    {
-        let routes = Some(Arc::new([(backend.to_owned(), [(N2, route)].into())].into()));
-        scenario.observed.balancers =
-            Arc::new(vec![ObservedBalancer { routes, ..ObservedBalancer::default() }]);
-        assert_eq!(is_held(&scenario), expected, "{backend} {route:?}");
-    }
-    Arc::make_mut(&mut scenario.report(N1).rotation.checks).placed_apps.insert(web.clone());
-    assert!(!is_held(&scenario));
-    Arc::make_mut(&mut scenario.report(N1).rotation.checks).is_incomplete = true;
-    assert!(is_held(&scenario), "the node has just started");
-    scenario.report(N1).age = REPORT_GAP_MAX;
-    assert!(!is_held(&scenario));
-    check(&mut scenario, N2, &[80], &[80]);
-    assert!(is_held(&scenario), "the node is down");
 }

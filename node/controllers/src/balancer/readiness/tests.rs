@@ -6,11 +6,10 @@ use super::{Health::*, *};
 use crate::{
     agent::standing::Standing,
     balancer::{
+        advice::advise,
         desired::EndpointState,
-        ranking::outranked,
         testing::{NODES, Scenario, shared},
     },
-    cluster::observed::Outranked,
     testing::app,
     withdrawal::tests::targets,
 };
@@ -50,140 +49,127 @@ fn an_app_is_ready_while_it_serves_can_respond_and_stays() {
     assert_eq!(health(&scenario), Some(Closing));
 }
 
-#[test]
-fn a_node_is_outranked_only_by_one_that_stays_and_does_better() {
-    const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
-    let fail = |it: &mut Scenario, nodes: &[NodeId], names: &[&str]| {
-        names.iter().for_each(|name| nodes.iter().for_each(|node| it.fail_targets(*node, name)));
-    };
-    let outdate =
-        |it: &mut Scenario, node, name| drop(it.report(node).rotation.impaired.outdated.insert(app(name)));
-    type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    // The number of apps that are outranked, and whether the port is.
-    let cases: [(Setup<'_>, (usize, bool)); 11] = [
-        (&|it| fail(it, &[ME], &["web"]), (1, true)),
-        (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
-        (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
-        (&|it| outdate(it, ME, "web"), (1, true)),
-        // The only node that can answer returns from its drain.
-        (
-            &|it| {
-                fail(it, &[ME, OTHERS[0]], &["web", "blog"]);
-                it.drain(OTHERS[1], DrainPhase::Quiet);
-            },
-            (2, true),
-        ),
-        (
-            &|it| {
-                outdate(it, ME, "web");
-                OTHERS.into_iter().for_each(|node| outdate(it, node, "blog"));
-            },
-            (1, false),
-        ),
-        (
-            &|it| {
-                outdate(it, ME, "web");
-                fail(it, &OTHERS, &["web"]);
-            },
-            (0, false),
-        ),
-        (
-            &|it| {
-                fail(it, &[ME], &["web", "blog"]);
-                (it.report(OTHERS[0]).stopping, it.report(OTHERS[1]).age) =
-                    (true, std::time::Duration::from_secs(5));
-            },
-            (0, false),
-        ),
-        (
-            &|it| {
-                outdate(it, ME, "web");
-                it.report(ME).rotation.is_polled = true;
-            },
-            (0, false),
-        ),
-        (
-            &|it| {
-                fail(it, &[ME], &["web"]);
-                it.report(ME).rotation.is_polled = true;
-            },
-            (1, false),
-        ),
-        (
-            &|it| {
-                outdate(it, ME, "web");
-                OTHERS.into_iter().for_each(|node| it.report(node).rotation.is_rising = true);
-            },
-            (0, false),
-        ),
-    ];
-    for (number, (change, expected)) in cases.into_iter().enumerate() {
-        let mut scenario = Scenario::default();
-        scenario.deploy("web", &shared(80, "web.example"), "");
-        scenario.deploy("blog", &shared(80, "blog.example"), "");
-        change(&mut scenario);
-        let Outranked { apps, ports, node, .. } = outranked(&scenario.log.fleet, &scenario.observed, ME);
-        assert_eq!(((apps.len(), !ports.is_empty()), node), (expected, expected.1), "case {number}");
-    }
-}
-
-/// Whether a node is out for port 80, which must be the same for its own checks and for managed balancers.
+/// Whether a node is out for port 80, which must be the same for every kind of check and for managed balancers.
 fn is_out(scenario: &Scenario, node: NodeId) -> bool {
-    let rank = outranked(&scenario.log.fleet, &scenario.observed, node);
-    let port = scenario.services().services.into_iter().find(|service| service.name == "tcp_80").unwrap();
-    let is_ready = port.endpoints.iter().any(|one| one.node == node && one.state == EndpointState::Ready);
-    assert_eq!([rank.ports.contains(&PortId::tcp(80)), rank.node], [!is_ready; 2], "{rank:?}");
+    let (fleet, observed, port) = (&scenario.log.fleet, &scenario.observed, PortId::tcp(80));
+    let readiness = NodeReadiness { fleet, node, status: Some((&observed.reports[&node]).into()) };
+    let replaced = advise(fleet, observed, node).replaced;
+    let service = scenario.services().services.into_iter().find(|service| service.name == "tcp_80").unwrap();
+    let is_ready = service.endpoints.iter().any(|one| one.node == node && one.state == EndpointState::Ready);
+    for subject in
+        [Subject::Node, Subject::Port(port), Subject::App(app("blog")), Subject::AppOnPort(app("blog"), port)]
+    {
+        let (told, _) = readiness.evaluate(&subject, replaced.as_ref()).unwrap();
+        assert_eq!(told.is_ready(), is_ready, "{subject} of node {node}: {replaced:?}");
+    }
     !is_ready
 }
 
-#[test]
-fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leaves() {
+fn two_apps() -> Scenario {
     let mut scenario = Scenario::default();
-    let assets = r#","pool":{"assets":{"targets":["10.0.0.2:80"]}},"route":[{"match":{"path_prefix":"/a"},"pool":"assets"}]"#;
-    scenario.deploy("web", &shared(80, "web.example"), assets);
+    scenario.deploy("web", &shared(80, "web.example"), "");
     scenario.deploy("blog", &shared(80, "blog.example"), "");
-    let fleet = scenario.log.fleet.clone();
+    scenario
+}
+
+#[test]
+fn every_combination_of_states_follows_the_table() {
+    let base = two_apps();
+    // For each node, one bit for each app that is down, and one for an outdated app.
     for case in 0..512_u16 {
-        // One bit for each pool that a node reaches.
-        let reached = [case & 7, (case >> 3) & 7, case >> 6];
-        for (node, pools) in NODES.into_iter().zip(reached) {
-            let [main, assets, blog] = [1, 2, 4].map(|bit| if pools & bit == 0 { "down" } else { "up" });
-            let (report, mut standing) = (scenario.report(node), Standing::new(std::time::Duration::ZERO));
-            for (name, states) in
-                [("web", format!("default:{main} assets:{assets}")), ("blog", format!("default:{blog}"))]
-            {
-                let key = (app(name), fleet.apps[&app(name)].wanted);
-                let one = Arc::make_mut(&mut report.generations[&key]);
-                (one.targets, one.can_respond) = (targets(&states), states.contains("up"));
-                standing.update(
-                    (&fleet, node),
-                    &key.0,
-                    None,
-                    &mut [(key.1, one.clone())],
-                    tokio::time::Instant::now(),
-                );
+        let (bits, mut scenario) = ([case & 7, (case >> 3) & 7, case >> 6], Scenario::default());
+        (scenario.log.fleet, scenario.observed) = (base.log.fleet.clone(), base.observed.clone());
+        for (node, bits) in NODES.into_iter().zip(bits) {
+            for (_, name) in [(1, "web"), (2, "blog")].into_iter().filter(|(bit, _)| bits & bit != 0) {
+                scenario.fail_targets(node, name);
             }
-            report.rotation.impaired = standing.impaired;
+            scenario.report(node).rotation.impaired.outdated.extend((bits & 4 != 0).then(|| app("web")));
         }
-        let out = NODES.map(|node| is_out(&scenario, node));
-        let kept: Vec<u16> = (0..3).filter(|node| !out[*node]).map(|node| reached[node]).collect();
-        let union = |pools: &[u16]| pools.iter().copied().reduce(|all, one| all | one);
-        assert_eq!(union(&kept), union(&reached), "{reached:?}");
-        assert!(kept.len() * 2 >= reached.iter().filter(|pools| **pools != 0).count(), "{reached:?}");
-        let is_laggard =
-            reached[1] == reached[2] && reached[0] != reached[1] && reached[0] & !reached[1] == 0;
-        assert!(out[0] || !is_laggard, "{reached:?}");
-        scenario.report(NODES[1]).rotation.is_rising = true;
-        assert!(!is_laggard || is_out(&scenario, NODES[0]), "{reached:?} while another node rises");
-        scenario.report(NODES[1]).rotation.is_rising = false;
+        let states = bits.map(|bits| {
+            if bits & 3 == 3 {
+                Down
+            } else if bits & 4 != 0 {
+                Outdated
+            } else {
+                Ready
+            }
+        });
+        let count = |state| states.iter().filter(|one| **one == state).count();
+        let expected =
+            states.map(|state| state == Down && count(Down) < 3 || state == Outdated && count(Ready) >= 2);
+        assert_eq!(NODES.map(|node| is_out(&scenario, node)), expected, "{bits:?}");
+        let without_leader = readiness(&scenario).evaluate(&Subject::Port(PortId::tcp(80)), None).unwrap().0;
+        assert_eq!(without_leader.is_ready(), states[0] != Down, "{bits:?}");
     }
+}
+
+#[test]
+fn only_nodes_of_the_same_group_that_can_take_the_clients_replace_one() {
+    const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
+    type Setup = fn(&mut Scenario);
+    // Whether this node is out if it is down, and if it is outdated.
+    let cases: [(Setup, [bool; 2]); 7] = [
+        (|_| {}, [true, true]),
+        (|it| OTHERS.into_iter().for_each(|node| it.report(node).rotation.is_rising = true), [true, false]),
+        (
+            |it| OTHERS.into_iter().for_each(|node| it.report(node).rotation.wants_to_stop = true),
+            [true, false],
+        ),
+        (|it| OTHERS.into_iter().for_each(|node| it.drain(node, DrainPhase::LameDuck)), [true, false]),
+        (|it| it.report(OTHERS[0]).stopping = true, [true, true]),
+        (
+            |it| {
+                (it.report(OTHERS[0]).stopping, it.report(OTHERS[1]).age) =
+                    (true, std::time::Duration::from_secs(5))
+            },
+            [false, false],
+        ),
+        (
+            |it| {
+                OTHERS.into_iter().for_each(|node| it.label(node, "net", "public"));
+                it.apply(
+                    "shop",
+                    &shared(80, "shop.example"),
+                    r#","placement":{"require":{"net":"public"}}"#,
+                    &OTHERS,
+                );
+                it.roll_out("shop");
+            },
+            [false, false],
+        ),
+    ];
+    for (number, (change, expected)) in cases.into_iter().enumerate() {
+        let faults: [Setup; 2] = [
+            |it| ["web", "blog"].into_iter().for_each(|name| it.fail_targets(ME, name)),
+            |it| drop(it.report(ME).rotation.impaired.outdated.insert(app("web"))),
+        ];
+        let is_replaced = faults.map(|fault| {
+            let mut scenario = two_apps();
+            change(&mut scenario);
+            fault(&mut scenario);
+            let Replaced { ports, node } =
+                advise(&scenario.log.fleet, &scenario.observed, ME).replaced.unwrap();
+            assert_eq!(ports.contains(&PortId::tcp(80)), node, "case {number}");
+            node
+        });
+        assert_eq!(is_replaced, expected, "case {number}");
+    }
+}
+
+#[test]
+fn an_app_without_targets_keeps_no_port_up_whose_other_apps_are_down() {
+    let mut scenario = two_apps();
+    let key = (app("web"), scenario.log.fleet.apps[&app("web")].wanted);
+    Arc::make_mut(&mut scenario.report(ME).generations[&key]).targets = targets("default:down");
+    scenario.fail_targets(ME, "web");
+    assert!(is_out(&scenario, ME));
 }
 
 #[test]
 fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_interval() {
     const LOST: std::ops::Range<u64> = 10..70;
     let start = tokio::time::Instant::now();
-    // How many seconds after the first node the others notice the outage and its end.
+    // How many seconds after the first node the others notice the outage.
     for lags in [Some([0, 0]), Some([0, 16]), Some([16, 3]), Some([16, 16]), None] {
         let mut scenario = Scenario::default();
         scenario.deploy(
@@ -195,16 +181,11 @@ fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_inte
         let key = (app("web"), fleet.apps[&app("web")].wanted);
         let mut standings = NODES.map(|_| Standing::new(std::time::Duration::from_secs(5)));
         let mut taken_out = BTreeSet::new();
-        for second in 0..120 {
+        for second in 0..LOST.end {
             for (number, (node, standing)) in NODES.into_iter().zip(&mut standings).enumerate() {
                 let lag = if number == 0 { Some(0) } else { lags.map(|lags| lags[number - 1]) };
-                let is_down = lag.is_some_and(|lag| (LOST.start + lag..LOST.end + lag).contains(&second));
-                // A check passes before the target is up.
-                let state = match is_down {
-                    true if lag.is_some_and(|lag| second + 1 == LOST.end + lag) => "default:unchecked",
-                    true => "default:down",
-                    false => "default:up",
-                };
+                let is_down = lag.is_some_and(|lag| second >= LOST.start + lag);
+                let state = if is_down { "default:down" } else { "default:up" };
                 let report = scenario.report(node);
                 let one = GenerationReport {
                     targets: targets(state),
@@ -218,7 +199,9 @@ fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_inte
                 report.generations.insert(key.clone(), Arc::new(reports[0].1.clone()));
                 report.rotation.impaired = standing.impaired.clone();
             }
-            let is_out = |node: &NodeId| outranked(&fleet, &scenario.observed, *node) != Outranked::default();
+            let is_out = |node: &NodeId| {
+                advise(&fleet, &scenario.observed, *node).replaced != Some(Replaced::default())
+            };
             taken_out.extend(NODES.into_iter().filter(is_out));
         }
         assert_eq!(taken_out, lags.is_none().then_some(ME).into_iter().collect(), "{lags:?}");
@@ -242,9 +225,7 @@ fn a_node_that_cannot_apply_changes_leaves_once_it_has_missed_one() {
         (&|it| it.log.fleet.index += 1, true),
     ];
     for (number, (change, expected)) in cases.into_iter().enumerate() {
-        let mut scenario = Scenario::default();
-        scenario.deploy("web", &shared(80, "web.example"), "");
-        scenario.deploy("blog", &shared(80, "blog.example"), "");
+        let mut scenario = two_apps();
         let applied_index = scenario.log.fleet.index;
         let stuck = ObservedNode { is_unreachable: true, applied_index, ..scenario.report(ME).clone() };
         change(&mut scenario);
@@ -256,8 +237,8 @@ fn a_node_that_cannot_apply_changes_leaves_once_it_has_missed_one() {
             (DrainPhase::Cut, [true; 2]),
         ] {
             scenario.drain(ME, phase);
-            let rank = outranked(&scenario.log.fleet, &scenario.observed, ME);
-            assert_eq!([rank.is_draining, rank.is_drained], expected, "case {number}");
+            let advice = advise(&scenario.log.fleet, &scenario.observed, ME);
+            assert_eq!([advice.is_draining, advice.is_drained], expected, "case {number}");
         }
     }
 }
@@ -283,9 +264,7 @@ fn an_app_that_leaves_the_node_drains_until_it_is_removed() {
 
 #[test]
 fn a_port_is_ready_while_all_its_apps_are_loaded_and_one_can_respond() {
-    let mut scenario = Scenario::default();
-    scenario.deploy("web", &shared(80, "web.example"), "");
-    scenario.deploy("blog", &shared(80, "blog.example"), "");
+    let mut scenario = two_apps();
     let port = PortId::tcp(80);
     assert_eq!(
         [port, PortId::tcp(81), PortId::udp(80)].map(|port| readiness(&scenario).of_port(port)),
@@ -293,7 +272,7 @@ fn a_port_is_ready_while_all_its_apps_are_loaded_and_one_can_respond() {
     );
     scenario.fail_targets(ME, "blog");
     assert_eq!(readiness(&scenario).of_port(port), Some(Ready));
-    assert_eq!(readiness(&scenario).of_app_on(&app("blog"), port), Some(Down));
+    assert_eq!(readiness(&scenario).of_app(&app("blog")), Some(Down));
     scenario.fail_targets(ME, "web");
     assert_eq!(readiness(&scenario).of_port(port), Some(Down));
     scenario.report_assignments();
@@ -333,16 +312,4 @@ fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
     scenario.log.fleet = waiting;
     issue(&mut scenario.log.fleet);
     assert_eq!(health(&scenario), [None; 2]);
-}
-
-#[test]
-fn an_app_below_a_path_counts_for_the_backend_of_its_host() {
-    for (prefix, expected) in [("shop.example/api", true), ("other.example/api", false)] {
-        let mut scenario = Scenario::default();
-        scenario.deploy("shop", &shared(80, "shop.example"), r#","placement":{"replicas":3}"#);
-        scenario.deploy("api", &shared(80, prefix), "");
-        scenario.fail_targets(ME, "api");
-        let rank = outranked(&scenario.log.fleet, &scenario.observed, ME);
-        assert_eq!(rank.apps.contains(&app("shop")), expected, "{prefix}");
-    }
 }

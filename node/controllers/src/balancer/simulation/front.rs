@@ -13,7 +13,6 @@ use crate::{
     balancer::{
         desired::{EndpointState, Services},
         local::Subject,
-        pollers::Check,
         readiness::Health,
     },
     coordinator::plan::simulation::Random,
@@ -33,8 +32,6 @@ pub(super) struct Front {
     pub kind: Kind,
     /// When the operator adds each node to the configuration.
     pub listed_at: BTreeMap<NodeId, Instant>,
-    /// The app that a second balancer, which has no clients, checks by name.
-    pub standby_checks: Option<flotilla_spec::AppName>,
     checks: BTreeMap<(NodeId, u16), CheckState>,
     /// The desired states on their way to a managed balancer, and the one that it has.
     updates: Vec<(Instant, Services)>,
@@ -63,7 +60,6 @@ impl Front {
         Self {
             kind,
             listed_at: BTreeMap::new(),
-            standby_checks: None,
             checks: BTreeMap::new(),
             updates: Vec::new(),
             pushed: Services::default(),
@@ -118,10 +114,6 @@ impl Front {
             let passes = node.process.as_ref().is_some_and(|process| {
                 let subject = Subject::Port(flotilla_raft_store::PortId::tcp(port));
                 let verdict = process.local.evaluate(&subject);
-                process.local.record_check([10, 0, 0, 99].into(), subject, Check::http(""));
-                if let Some(app) = self.standby_checks.clone().filter(|_| port == ports[0]) {
-                    process.local.record_check([10, 0, 0, 98].into(), Subject::App(app), Check::http(""));
-                }
                 verdict.is_ready() || accepts_draining && verdict.health == Some(Health::Drain)
             });
             state.streak = if passes == state.is_up { 0 } else { state.streak + 1 };
@@ -144,29 +136,5 @@ impl Front {
             }
         };
         nodes.keys().copied().filter(is_candidate).collect()
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn neither_a_standby_with_a_newer_export_nor_a_restart_releases_a_replica() {
-    use super::{Change, RECOVERY, Replicas, SEEDS, Simulation, app, placement};
-    for seed in 0..SEEDS / 2 {
-        let mut this = Simulation::with_apps(seed, false).await;
-        if !matches!(this.front.kind, Kind::Polling { .. }) {
-            continue;
-        }
-        let settled = this.front.delay() * 3 + RECOVERY;
-        this.front.standby_checks = seed.is_multiple_of(2).then(|| app("blog"));
-        this.pass(settled).await;
-        this.apply(Change::ScaleApp {
-            app: app("blog"),
-            replicas: Some(Replicas::Count(1)),
-            if_version: None,
-        });
-        for id in Vec::from_iter(this.nodes.keys().copied()) {
-            this.restart(id).await;
-            this.pass(settled).await;
-        }
-        assert_eq!(placement::nodes_of(&this.log.fleet, &app("blog")).len(), 3, "seed {seed}");
     }
 }

@@ -20,10 +20,7 @@ use crate::{
         stand_in::{Loaded, StandIns},
         standing::Standing,
     },
-    balancer::{
-        check_history::SharedChecks,
-        local::{LocalReadiness, Start},
-    },
+    balancer::local::{LocalReadiness, Start},
     cluster::observed::{
         GenerationKey, ProbeKind, ProbeReport, ProbeState, Readiness, RunningState, app_range,
     },
@@ -56,12 +53,10 @@ pub(super) struct Process {
     pub running: watch::Sender<RunningState>,
     pub stopping: CancellationToken,
     pub started_at: Instant,
-    pub has_clients: bool,
     pub stats: BTreeMap<GenerationKey, GenerationStats>,
     /// The leader's state when the process started.
     fleet_at_start: Fleet,
     served: watch::Sender<LastKnownGood>,
-    checks: Arc<SharedChecks>,
     horizon: Duration,
     generations: BTreeMap<GenerationKey, Generation>,
     /// The generations that get each app's clients, and when the port stops routing to them.
@@ -85,13 +80,12 @@ impl Node {
         let identity = Identity { cluster, cluster_name: String::new(), node: id, node_name: String::new() };
         let served = watch::Sender::new(LastKnownGood { identity, fleet: self.fleet.clone() });
         let (running, stopping) = (watch::Sender::default(), CancellationToken::new());
-        let checks = Arc::new(SharedChecks::new(delay));
         self.process = Some(Process {
             local: LocalReadiness::new(
                 served.subscribe(),
                 running.subscribe(),
                 stopping.clone(),
-                checks.clone(),
+                delay,
                 Start::Cold,
             )
             .with_peer_index(current.index),
@@ -99,10 +93,8 @@ impl Node {
             running,
             stopping,
             started_at: Instant::now(),
-            has_clients: false,
             stats: BTreeMap::new(),
             served,
-            checks,
             horizon: CLOSE_HORIZON.max(delay),
             generations: BTreeMap::new(),
             routes: BTreeMap::new(),
@@ -126,7 +118,6 @@ impl Node {
         faulty: &BTreeSet<String>,
     ) {
         let Some(process) = &mut self.process else { return };
-        process.has_clients = true;
         for &id in process.routes.get(name).into_iter().flat_map(|(ids, _)| ids) {
             let key = (name.clone(), id);
             let (target, stats) = (&process.generations[&key].target, process.stats.entry(key).or_default());
@@ -214,7 +205,6 @@ impl Process {
         (state.incomplete_ports, state.awaited) =
             (Arc::new(self.awaited.incomplete_ports(now)), self.awaited.reason(now));
         self.running.send_replace(state);
-        self.assert_upgrade_keeps_rank();
         self.assert_start_serves_no_replaced_version();
     }
 
@@ -227,14 +217,6 @@ impl Process {
                 assert!(Some(*id) >= current, "{name} starts with {id} instead of {current:?}");
             }
         }
-    }
-
-    fn assert_upgrade_keeps_rank(&self) {
-        let (rank, checks) = (self.local.outranked(), Arc::new(SharedChecks::new(Duration::ZERO)));
-        checks.restore(self.checks.save());
-        let (served, running) = (self.served.subscribe(), self.running.subscribe());
-        let upgraded = LocalReadiness::new(served, running, self.stopping.clone(), checks, Start::Upgrade);
-        assert_eq!(upgraded.outranked(), rank);
     }
 
     fn loaded(&self, name: &AppName, port: u16) -> Loaded {
@@ -329,7 +311,7 @@ impl Process {
         });
         let inputs = ReportInputs {
             probes: Vec::from_iter(probe),
-            compiled: Some(CompiledDigests { spec: record.digest, proxy: [0; 32] }),
+            compiled: Some(CompiledDigests { spec: record.digest, ports: 0, proxy: [0; 32] }),
             app: fleet.apps.get(&key.0).map(AsRef::as_ref),
             replaced: older.as_ref().map(|(spec, status)| ReplacedGeneration {
                 spec,

@@ -1,26 +1,21 @@
 //! Finds apps to move to other nodes, so that a new node or zone gets its share of the apps. Performs no I/O.
 //!
-//! A move only names the node that an app is added to. [`super::place_among`] then picks the node that the app leaves,
-//! which happens only after the added node is serving. Each move strictly improves the balance, so rebalancing
-//! terminates and no node gets more than its share. An app moves only to a node that a balancer checks: clients
-//! prove nothing, because they may have come directly.
+//! A move only names the node that a unit is added to. The [`super::Placer`] then picks the node that it leaves, which happens
+//! only after the added node is serving. Each move strictly improves the balance, so rebalancing terminates and no node
+//! gets more than its share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
-use flotilla_raft_store::{
-    App, Desired, Fleet, GenerationId, Member, NodeId, RolloutState, Timestamp, Transition,
-};
+use flotilla_raft_store::{Fleet, Member, NodeId, RolloutState, Timestamp, Transition};
 use flotilla_spec::{AppName, Replicas};
-use imbl::OrdMap;
 
-use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
+use super::{LivenessSets, NodeRanker, PortLoads, Unit, nodes_of};
 use crate::cluster::observed::{GenerationKey, ObservedState, Readiness};
 
-/// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the cluster
+/// Maximum number of units that rebalancing moves between nodes at the same time, so that a large part of the cluster
 /// does not drain at once.
 const MOVES_MAX: usize = 16;
 /// How long a move is not repeated after the node could not answer for the app.
@@ -55,112 +50,117 @@ impl TriedMoves {
     }
 }
 
-/// Returns the moves of apps between nodes that rebalance the cluster; none while an earlier move is in progress. Moves
-/// that improve the balance most are chosen first, which avoids unnecessary moves.
-pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transition> {
-    let mut loads = PortLoads::of(fleet);
-    let mut movable = Vec::new();
-    for (name, app) in &fleet.apps {
-        let Some((generation, count)) = self::movable_generation(fleet, name, app) else { continue };
-        let current = serving_nodes(fleet, name, generation);
+/// The next step towards an even load.
+#[derive(Debug, PartialEq)]
+pub enum Moves {
+    /// Empty if no move improves the balance.
+    Begin(Vec<Transition>),
+    /// An earlier move of this app has not ended.
+    WaitFor(AppName),
+}
+
+/// A unit that has exactly its replicas, in one group of nodes.
+struct Movable<'a> {
+    unit: Unit,
+    eligible: BTreeMap<NodeId, &'a Member>,
+}
+
+/// A move of a unit from one node to another.
+struct Move {
+    from: NodeId,
+    to: NodeId,
+    /// Moves are ranked first by whether they improve the spread across zones, and then by the load difference between
+    /// the two nodes.
+    gain: (bool, u64),
+}
+
+/// Returns the moves that improve the balance most. `may_get` says whether the clients of an app can follow it to a node.
+pub fn rebalance(fleet: &Fleet, nodes: &LivenessSets, may_get: impl Fn(&AppName, &Member) -> bool) -> Moves {
+    let (mut movable, mut seen) = (Vec::new(), BTreeSet::new());
+    for (name, app) in fleet.apps.iter().filter(|(name, _)| is_settled(fleet, name)) {
+        if seen.contains(name) {
+            continue;
+        }
+        let unit = match Unit::linked_to(fleet, &app.spec, &BTreeMap::new()) {
+            Some((unit, _)) => unit,
+            None => Unit::alone(fleet, &app.spec, &nodes_of(fleet, name)),
+        };
+        seen.extend(unit.apps().cloned());
+        let Ok([(eligible, count)]) = <[_; 1]>::try_from(unit.groups(fleet, &nodes.lost)) else { continue };
+        let current = unit.nodes();
+        // Other rules apply to units with a node that is down, lost or drained.
+        let is_healthy = current.iter().all(|node| eligible.contains_key(node) && nodes.live.contains(node));
+        if !is_healthy || !unit.apps().all(|app| is_settled(fleet, app)) {
+            continue;
+        }
         if current.len() > count {
-            return Vec::new();
+            return Moves::WaitFor(name.clone());
         }
-        if current.len() == count {
-            movable.push((name, app, generation, current));
-        }
+        movable.extend((current.len() == count).then_some(Movable { unit, eligible }));
     }
-    let mut moves = Vec::new();
-    while moves.len() < MOVES_MAX {
-        let gains = movable.iter().enumerate().filter_map(|(position, (_, app, _, current))| {
-            let candidate = best_move(fleet, app, current, nodes, &loads)?;
-            fleet.choose_ports(candidate.to, &app.spec).is_ok().then_some((candidate, position))
+    let (mut loads, mut moves) = (PortLoads::of(fleet), Vec::new());
+    for _ in 0..MOVES_MAX {
+        let gains = movable.iter().enumerate().filter_map(|(position, one)| {
+            let fits = |node: NodeId| {
+                let is_free = |app| fleet.assignments_of(node, app).next().is_none();
+                one.unit.apps().all(|app| is_free(app) && may_get(app, one.eligible[&node]))
+            };
+            let best = one.best_move(&nodes.live, &loads, fits)?;
+            let has_ports =
+                one.unit.apps().all(|app| fleet.choose_ports(best.to, &fleet.apps[app].spec).is_ok());
+            has_ports.then_some((best, position))
         });
         // Ties go to the first app, so that the result is deterministic.
         let best = gains.max_by_key(|(candidate, position)| (candidate.gain, std::cmp::Reverse(*position)));
         let Some((Move { from, to, .. }, position)) = best else { break };
-        let (name, app, generation, _) = movable.swap_remove(position);
-        loads.subtract(from, &app.spec);
-        loads.add(to, &app.spec);
-        moves.push(Transition::Place { app: name.clone(), generation, node: to });
+        let Movable { unit, .. } = movable.swap_remove(position);
+        loads.subtract(from, unit.port_count());
+        loads.add(to, unit.port_count());
+        let place = |app: &AppName| Transition::Place {
+            app: app.clone(),
+            generation: fleet.apps[app].wanted,
+            node: to,
+        };
+        moves.extend(unit.apps().map(place));
     }
-    moves
+    Moves::Begin(moves)
 }
 
-/// A move of an app from one node to another.
-struct Move {
-    from: NodeId,
-    to: NodeId,
-    /// The benefit of moving an app to another node. Moves are ranked first by whether they improve the app's spread
-    /// across zones, and then by the load difference between the two nodes.
-    gain: (bool, u64),
+/// Whether an app has a number of replicas, and its newest version serves.
+fn is_settled(fleet: &Fleet, name: &AppName) -> bool {
+    fleet.live_app(name).is_ok_and(|app| {
+        fleet.replicas(&app.spec) != Replicas::All
+            && app.serving == Some(app.wanted)
+            && fleet.newest_rollout(name).is_some_and(|(_, rollout)| rollout.state == RolloutState::Completed)
+    })
 }
 
-/// Returns the serving config generation of an app and its replica count; `None` if rebalancing cannot move the app to
-/// another node now.
-fn movable_generation(fleet: &Fleet, name: &AppName, app: &Arc<App>) -> Option<(GenerationId, usize)> {
-    let Replicas::Count(count) = fleet.replicas(&app.spec) else { return None };
-    let rollout = fleet.rollouts.get(&(name.clone(), app.wanted))?;
-    let settled = app.serving == Some(app.wanted) && rollout.state == RolloutState::Completed && !app.deleted;
-    settled.then_some((app.wanted, usize::try_from(count).unwrap_or(usize::MAX)))
-}
-
-fn serving_nodes(fleet: &Fleet, name: &AppName, generation: GenerationId) -> BTreeSet<NodeId> {
-    let key = (name.clone(), generation);
-    let has_generation = |assignments: &OrdMap<_, Arc<flotilla_raft_store::Assignment>>| {
-        assignments.get(&key).is_some_and(|assignment| assignment.desired <= Desired::Serve)
-    };
-    fleet
-        .assignments
-        .iter()
-        .filter(|(_, assignments)| has_generation(assignments))
-        .map(|(node, _)| *node)
-        .collect()
-}
-
-/// Returns the best move of one of an app's replicas to another node, if any move improves the cluster's balance.
-fn best_move(
-    fleet: &Fleet,
-    app: &App,
-    current: &BTreeSet<NodeId>,
-    nodes: LivenessSets<'_>,
-    loads: &PortLoads,
-) -> Option<Move> {
-    let eligible: BTreeMap<NodeId, &Member> = fleet
-        .members
-        .iter()
-        .map(|(node, member)| (*node, member.as_ref()))
-        .filter(|(node, member)| is_eligible(&app.spec.placement, member, current.contains(node)))
-        .collect();
-    // Other rules apply to apps with a node that is down, lost or drained.
-    if !current.iter().all(|node| eligible.contains_key(node) && nodes.live.contains(node)) {
-        return None;
+impl Movable<'_> {
+    /// Returns the best move of one replica to a node that `fits`, if any improves the balance.
+    fn best_move(
+        &self,
+        live: &BTreeSet<NodeId>,
+        loads: &PortLoads,
+        fits: impl Fn(NodeId) -> bool,
+    ) -> Option<Move> {
+        let (Self { unit, eligible }, mut nodes) = (self, self.unit.nodes());
+        let free = eligible.keys().copied().filter(|node| live.contains(node) && fits(*node));
+        let to = free.min_by_key(|node| NodeRanker { unit, eligible, live, loads }.cost(&nodes, *node))?;
+        // Compare the nodes as they will be while both have the unit.
+        let mut loads = loads.clone();
+        loads.add(to, unit.port_count());
+        nodes.insert(to);
+        let ranker = NodeRanker { unit, eligible, live, loads: &loads };
+        let cost = |node: NodeId| {
+            let (_, _, replicas, load, _) = ranker.cost(&nodes, node);
+            (replicas, load, node)
+        };
+        let (from_replicas, from_load, from) = nodes.iter().copied().map(cost).max()?;
+        let (to_replicas, to_load, _) = cost(to);
+        let same_domain = ranker.domain(from) == ranker.domain(to);
+        let zones_gain = !same_domain && from_replicas > to_replicas;
+        let spread_stays = same_domain || from_replicas >= to_replicas;
+        let gain = (zones_gain, from_load.saturating_sub(to_load));
+        (zones_gain || (spread_stays && from_load > to_load)).then_some(Move { from, to, gain })
     }
-    let ranker = NodeRanker { spec: &app.spec, eligible: &eligible, nodes, loads, is_move: true };
-    let free = |node: &NodeId| {
-        !current.contains(node)
-            && nodes.live.contains(node)
-            && nodes.balanced.checked.contains(node)
-            && !nodes.balanced.lacks_port(*node, &app.spec)
-            && fleet.assignments_of(*node, &app.spec.name).next().is_none()
-    };
-    let candidates = eligible.keys().copied().filter(free);
-    let to = candidates.min_by_key(|node| ranker.cost(current, *node))?;
-    let mut expanded = current.clone();
-    expanded.insert(to);
-    // Compare the loads as they will be while both nodes run the app.
-    let mut loads = loads.clone();
-    loads.add(to, &app.spec);
-    let ranker = NodeRanker { loads: &loads, ..ranker };
-    let from = ranker.worst(&expanded)?;
-    if from == to {
-        return None;
-    }
-    let (_, from_replicas, from_load, _) = ranker.cost(&expanded, from);
-    let (_, to_replicas, to_load, _) = ranker.cost(&expanded, to);
-    let same_domain = ranker.domain(from) == ranker.domain(to);
-    let zones_gain = !same_domain && from_replicas > to_replicas;
-    let spread_stays = same_domain || from_replicas >= to_replicas;
-    let gain = (zones_gain, from_load.saturating_sub(to_load));
-    (zones_gain || (spread_stays && from_load > to_load)).then_some(Move { from, to, gain })
 }

@@ -5,7 +5,10 @@ use flotilla_spec::AppName;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::testing::member;
+use crate::{
+    balancer::testing::{NODES, Scenario, shared},
+    testing::member,
+};
 
 /// Builds a cluster state from lines of the form `id zone`, each optionally followed by `region=`, `label=`,
 /// `cordoned`, `draining`, `left` or `load=`.
@@ -216,16 +219,12 @@ impl TestFleet {
 
     /// Rebalances apps across the test cluster's nodes until no move is left, and returns the number of moves.
     fn rebalance(&mut self) -> usize {
-        let lost = BTreeSet::new();
-        let balanced = &BalancedNodes {
-            checked: self.live.clone(),
-            used: self.live.clone(),
-            ..BalancedNodes::default()
-        };
+        let nodes = LivenessSets { live: self.live.clone(), ..LivenessSets::default() };
         let mut moves = 0;
         for _ in 0..1_000 {
-            let transitions =
-                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost, balanced });
+            let Moves::Begin(transitions) = rebalance(&self.fleet, &nodes, |_, _| true) else {
+                panic!("a move has not ended")
+            };
             if transitions.is_empty() {
                 return moves;
             }
@@ -241,9 +240,8 @@ impl TestFleet {
                 let command = flotilla_raft_store::Command { request: None, time: Timestamp(index), change };
                 self.fleet.apply(index, &command).unwrap();
             }
-            assert_eq!(
-                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost, balanced }),
-                [],
+            assert!(
+                matches!(rebalance(&self.fleet, &nodes, |_, _| true), Moves::WaitFor(_)),
                 "moves overlap"
             );
             // Each app is removed from its worst node, which must not be the new one.
@@ -297,8 +295,8 @@ fn lost_node_is_replaced_and_the_surplus_is_removed_when_it_returns() {
     let place_with = |current: &[u64], lost: &[u64]| -> Vec<u64> {
         let lost = ids(lost);
         let live: BTreeSet<_> = cluster.live.difference(&lost).copied().collect();
-        let nodes = LivenessSets { live: &live, lost: &lost, balanced: &BalancedNodes::default() };
-        let placed = place_among(&cluster.fleet, &spec, &ids(current), nodes, &PortLoads::of(&cluster.fleet));
+        let nodes = LivenessSets { live, lost, ..LivenessSets::default() };
+        let placed = Placer::new(&cluster.fleet, nodes, []).place(&spec, &ids(current));
         placed.into_iter().map(|node| node.0).collect()
     };
     assert_eq!(place_with(&[1, 2], &[1]), [2, 4]);
@@ -359,21 +357,11 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     fleet.cluster.id = flotilla_raft_store::ClusterId("c1".to_owned());
     let wide = Member { port_pool: (10_000, 65_000), ..Member::clone(&fleet.members[&NodeId(1)]) };
     fleet.members.insert(NodeId(1), Arc::new(wide));
-    let live = ids(&[1]);
-    let lost = BTreeSet::new();
     let start = tokio::time::Instant::now();
-    let mut loads = PortLoads::of(&fleet);
+    let placer = Placer::new(&fleet, LivenessSets { live: ids(&[1]), ..LivenessSets::default() }, []);
     let mut apps = Vec::new();
     for spec in specs {
-        let current = nodes_of(&fleet, &spec.name);
-        let placed = place_among(
-            &fleet,
-            &spec,
-            &current,
-            LivenessSets { live: &live, lost: &lost, balanced: &BalancedNodes::default() },
-            &loads,
-        );
-        placed.iter().for_each(|node| loads.add(*node, &spec));
+        let placed = placer.place_version(&spec, BTreeSet::new());
         apps.push(flotilla_raft_store::ApplyApp { spec, if_version: None, placed });
     }
     let placed = start.elapsed();
@@ -385,43 +373,75 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     eprintln!("placed in {placed:?}; allocated ports and applied to the fleet in {applied:?}");
 }
 
-#[test]
-fn an_app_moves_to_the_node_that_has_had_clients_or_is_checked_on_its_port() {
-    use crate::balancer::testing::{NODES, Scenario};
-    let mut scenario = Scenario::default();
-    scenario.apply("web", "80", r#","placement":{"replicas":1}"#, &NODES[..1]);
-    scenario.roll_out("web");
-    scenario.drain(NODES[0], flotilla_raft_store::DrainPhase::LameDuck);
-    let (fleet, live, lost) = (&scenario.log.fleet, &NODES.into(), &BTreeSet::new());
-    let spec = &fleet.apps[&crate::testing::app("web")].spec;
-    for known in [NODES[1], NODES[2]] {
-        let used = BalancedNodes { used: [known].into(), ..BalancedNodes::default() };
-        let by_port =
-            BalancedNodes { by_port: [(PortId::tcp(80), [known].into())].into(), ..BalancedNodes::default() };
-        for balanced in [&used, &by_port] {
-            let nodes = LivenessSets { live, lost, balanced };
-            assert_eq!(place_among(fleet, spec, &[NODES[0]].into(), nodes, &PortLoads::of(fleet)), [known]);
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_node_that_has_a_port_has_all_its_apps_and_each_has_its_replicas(
+        public in vec(any::<bool>(), 1..7),
+        // The two ports of each app, its replicas or 0 for all nodes, and whether it needs a public node.
+        apps in vec((80..85_u16, 80..85_u16, 0..4_usize, prop::bool::weighted(0.2)), 1..6),
+    ) {
+        let nodes = Vec::from_iter((1..).zip(&public).map(|(id, is_public)| format!("{id} a public={is_public}")));
+        let fleet = fleet(&Vec::from_iter(nodes.iter().map(String::as_str)));
+        let specs = Vec::from_iter(apps.iter().enumerate().map(|(number, (one, other, replicas, is_public))| {
+            let listen = BTreeSet::from([one, other]).into_iter().map(|port| shared(*port, &format!("{number}.test")));
+            let replicas = if *replicas == 0 { r#""all""#.to_owned() } else { replicas.to_string() };
+            let require = if *is_public { r#""public":"true""# } else { "" };
+            let tables = format!(r#","placement":{{"replicas":{replicas},"require":{{{require}}}}}"#);
+            crate::testing::spec(&format!("app-{number}"), &Vec::from_iter(listen).join(","), &tables)
+        }));
+        let live = fleet.members.keys().copied().collect();
+        let placer = Placer::new(&fleet, LivenessSets { live, ..LivenessSets::default() }, &specs);
+        let placed = Vec::from_iter(specs.iter().map(|spec| placer.place_version(spec, BTreeSet::new())));
+        for ((spec, nodes), (.., replicas, _)) in specs.iter().zip(&placed).zip(&apps) {
+            let admitted = Vec::from_iter(fleet.members.keys().filter(|node| fleet.members[*node].matches(&spec.placement)));
+            prop_assert!(nodes.iter().all(|node| admitted.contains(&node)), "`require` was widened");
+            let wanted = if *replicas == 0 { usize::MAX } else { *replicas };
+            prop_assert!(nodes.len() >= admitted.len().min(wanted));
+            let shares = |other: &AppSpec| fixed_ports(other).any(|port| fixed_ports(spec).any(|own| own == port));
+            for node in specs.iter().zip(&placed).filter(|(other, _)| shares(other)).flat_map(|(_, nodes)| nodes) {
+                prop_assert!(nodes.contains(node) || !admitted.contains(&node), "{node} lacks {}", spec.name);
+            }
         }
     }
 }
 
 #[test]
-fn the_rebalancer_needs_checks_and_does_not_repeat_a_move_that_failed() {
-    use crate::balancer::testing::{NODES, Scenario};
+fn a_stopping_node_hands_over_only_what_no_other_node_has() {
+    let (fleet, live, stopping) = (fleet(&SIX), ids(&[2, 3, 4, 5, 6]), ids(&[1]));
+    let placer = Placer::new(&fleet, LivenessSets { live, stopping, ..LivenessSets::default() }, []);
+    assert_eq!(placer.place(&spec(r#"{"replicas":2}"#), &ids(&[1, 3])), ids(&[1, 3]));
+    assert_eq!(placer.place(&spec(r#"{"replicas":1}"#), &ids(&[1])), ids(&[2]));
+}
+
+#[test]
+fn the_rebalancer_moves_all_apps_of_a_port_together() {
+    let mut scenario = Scenario::default();
+    for (name, listen) in
+        [("a", shared(80, "a.test")), ("b", shared(80, "b.test")), ("c", "81, 82, 83".to_owned())]
+    {
+        scenario.apply(name, &listen, r#","placement":{"replicas":1}"#, &NODES[..1]);
+        scenario.roll_out(name);
+    }
+    let nodes = LivenessSets::of(&scenario.log.fleet, &scenario.observed);
+    let Moves::Begin(moves) = rebalance(&scenario.log.fleet, &nodes, |app, _| app.as_str() != "c") else {
+        panic!()
+    };
+    assert_eq!(Vec::from_iter(moves.iter().filter_map(Transition::app).map(AppName::as_str)), ["a", "b"]);
+}
+
+#[test]
+fn the_rebalancer_does_not_repeat_a_move_that_failed() {
     let mut scenario = Scenario::default();
     for (name, port) in [("a", "80"), ("b", "81")] {
         scenario.apply(name, port, r#","placement":{"replicas":1}"#, &NODES[..1]);
         scenario.roll_out(name);
     }
-    let moves = |scenario: &Scenario| {
-        let (live, lost, balanced) =
-            (&NODES.into(), &BTreeSet::new(), &BalancedNodes::of(&scenario.observed));
-        rebalance(&scenario.log.fleet, LivenessSets { live, lost, balanced })
-    };
-    NODES.into_iter().for_each(|node| scenario.report(node).rotation.has_clients = true);
-    assert_eq!(moves(&scenario), []);
-    NODES[..2].iter().for_each(|node| scenario.report(*node).rotation.is_polled = true);
-    let (planned, mut tried) = (moves(&scenario), TriedMoves::default());
+    let nodes = LivenessSets::of(&scenario.log.fleet, &scenario.observed);
+    assert_eq!(rebalance(&scenario.log.fleet, &nodes, |_, _| false), Moves::Begin(Vec::new()));
+    let Moves::Begin(planned) = rebalance(&scenario.log.fleet, &nodes, |_, _| true) else { panic!() };
+    let mut tried = TriedMoves::default();
     let mut admitted = |scenario: &Scenario, seconds: u64| {
         tried.admit(planned.clone(), &scenario.observed, Timestamp(seconds * 1_000)).len()
     };

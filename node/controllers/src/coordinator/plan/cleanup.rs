@@ -8,9 +8,9 @@ use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
 use crate::{
-    balancer::leaving::{has_only_moved, lacks_pool},
-    cluster::observed::{GenerationReport, Readiness, TargetReport},
-    coordinator::placement::{self, LivenessSets},
+    balancer::leaving::{LeavingNode, has_only_moved, lacks_pool},
+    cluster::observed::{GenerationReport, Readiness, TargetReport, app_range},
+    coordinator::placement::{self, LivenessSets, SharedPorts},
     withdrawal::{Coverage, served_coverage},
 };
 
@@ -112,6 +112,8 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
             !view.is_leaving(*node) && !view.is_excluded(*node) && view.is_serving_healthy(*node)
         }));
     }
+    let spec = serving.and_then(|serving| view.fleet.generation(view.name, serving).ok());
+    let shared = spec.and_then(|record| view.placement.placer.shared(&record.spec));
     for entry in view.assigned.iter().filter(|entry| is_desired(entry) && !view.is_excluded(entry.node)) {
         let surplus = serving == Some(entry.generation) && !wanted.contains(&entry.node);
         let wait = if view.is_leaving(entry.node) {
@@ -119,6 +121,14 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
             None
         } else if !surplus {
             continue;
+        } else if let Some(shared) = shared.as_ref().filter(|shared| !shared.nodes.contains(&entry.node)) {
+            match port_handover_wait(view, shared, entry.node) {
+                Some(reason) => Some(reason),
+                None => {
+                    plan.commands.push(assign(view, entry, Desired::Drain));
+                    continue;
+                }
+            }
         } else if wanted.is_empty() || !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
             Some(WaitReason::AwaitingReplacement)
         } else {
@@ -134,8 +144,34 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     }
 }
 
+/// Returns why a node keeps its shared ports. It gives up all their apps at once, or it would stay in the load balancers
+/// without some.
+fn port_handover_wait(view: &AppView<'_>, shared: &SharedPorts, node: NodeId) -> Option<WaitReason> {
+    let AppView { fleet, observed, placement, .. } = *view;
+    let is_served_on = |node: NodeId, app| {
+        let mut reports =
+            observed.live(node).into_iter().flat_map(|report| report.generations.range(app_range(app)));
+        reports.any(|(_, report)| report.readiness == Readiness::Serving)
+    };
+    let blocker = |app| {
+        let spec = fleet.current_spec(fleet.apps.get(app)?);
+        let mut successors =
+            shared.nodes.iter().filter(|other| placement::may_run(fleet, spec, **other, true));
+        if fleet.candidate(app).is_some() {
+            Some(format!("`{app}` shares its port, and has a rollout"))
+        } else if let Some(other) = successors.find(|other| !is_served_on(**other, app)) {
+            Some(format!("node {} does not serve `{app}` yet", fleet.node_name(*other)))
+        } else {
+            LeavingNode { fleet, observed, node }.handover_blocker(app, |other| shared.nodes.contains(&other))
+        }
+    };
+    let decide = || shared.unit.apps().find_map(blocker).map(|reason| WaitReason::Handover { reason });
+    let key = (node, shared.unit.apps().next()?.clone());
+    placement.handovers.borrow_mut().entry(key).or_insert_with(decide).clone()
+}
+
 /// Whether the app runs on the right number of eligible nodes. This is called for every app in every planning round, so
-/// it neither allocates memory nor ranks nodes.
+/// it ranks no nodes for an app with ports of its own.
 fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
     let Ok(record) = view.fleet.generation(view.name, serving) else { return true };
     let is_replica = |entry: &&DesiredState<'_>| {
@@ -147,7 +183,13 @@ fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
     let is_eligible = |node: NodeId| placement::may_run(view.fleet, &record.spec, node, has(node));
     let count = replicas().count();
     let enough = match view.fleet.replicas(&record.spec) {
-        Replicas::Count(wanted) => u32::try_from(count) == Ok(wanted),
+        Replicas::Count(wanted) => match view.placement.placer.shared(&record.spec) {
+            Some(shared) => shared.nodes.len() == count && shared.nodes.iter().all(|node| has(*node)),
+            None => {
+                u32::try_from(count) == Ok(wanted)
+                    && replicas().any(|entry| !view.placement.placer.nodes.stopping.contains(&entry.node))
+            }
+        },
         Replicas::All => {
             let members = view.fleet.members.keys().filter(|node| !view.observed.is_lost(**node));
             members.filter(|node| is_eligible(**node)).count() == count
@@ -160,7 +202,10 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     let Ok(record) = view.fleet.generation(view.name, generation) else { return BTreeSet::new() };
     let current = view.assigned.iter().filter(|entry| entry.generation == generation && is_desired(entry));
     let current: BTreeSet<NodeId> = current.map(|entry| entry.node).collect();
-    let inputs = view.placement_inputs();
+    let placer = &view.placement.placer;
+    if placer.shared(&record.spec).is_some() {
+        return placer.place(&record.spec, &current);
+    }
     // Of too many replicas, those that can answer less than another go first, like those that are down.
     let is_reduced = matches!(view.fleet.replicas(&record.spec), Replicas::Count(count) if u32::try_from(current.len()).is_ok_and(|has| has > count));
     let coverage = |node: &NodeId| {
@@ -178,15 +223,11 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
         }
         None => best > Some(Coverage::Nothing) && view.report(*node, generation).is_some_and(has_failed),
     };
-    let live = inputs.live.iter().filter(|node| !is_worse(node)).copied().collect();
+    let live = placer.nodes.live.iter().filter(|node| !is_worse(node)).copied().collect();
     let failed = failed_replacements(view, generation);
-    let nodes = LivenessSets { live: &live, lost: &(&inputs.lost | &failed), ..inputs.nodes() };
-    let mut loads = inputs.loads.borrow_mut();
-    let wanted = placement::place_among(view.fleet, &record.spec, &current, nodes, &loads);
-    for node in wanted.iter().filter(|node| !current.contains(node)) {
-        loads.add(*node, &record.spec);
-    }
-    wanted.into_iter().chain(failed).collect()
+    let nodes =
+        LivenessSets { live, lost: &placer.nodes.lost | &failed, stopping: placer.nodes.stopping.clone() };
+    &placer.place_alone(&record.spec, &current, &nodes) | &failed
 }
 
 fn reaches_less(view: &AppView<'_>, node: NodeId, other: NodeId) -> bool {

@@ -1,7 +1,7 @@
 //! Advances node drains from phase to phase, and reports what each drain is waiting for.
 //!
-//! The node first stays in the load balancers until another node can take each of its apps, however long that takes. Its
-//! traffic then counts as moved once no balancer is observed to send it any, and the node is idle. The second half of
+//! The node first stays in the load balancers until another node can take each of its apps, or the drain fails at its
+//! deadline. Its traffic then counts as moved once no balancer is observed to send it any, and the node is idle. The second half of
 //! the timeout is for open sessions to finish. The node keeps serving until the drain has finished, and returns to the
 //! balancers if its successors fail meanwhile. If clients still arrive at the deadline, it closes its ports before it cuts.
 
@@ -26,6 +26,8 @@ enum DrainAction {
     Release(Vec<Transition>),
     Advance(DrainPhase, String),
     Wait(Vec<String>),
+    /// The node is still needed at the deadline.
+    Fail(Vec<String>),
 }
 
 struct DrainingNode<'a> {
@@ -51,6 +53,10 @@ pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestam
                 plan.commands.extend(commands);
                 plan.drains.insert(node, vec!["it still gets clients, so its ports close first".to_owned()]);
             }
+            DrainAction::Fail(reasons) => {
+                plan.commands.push(Transition::FailDrain { node, why: reasons.join(", and ") });
+                plan.drains.insert(node, reasons);
+            }
             DrainAction::Wait(reason) => drop(plan.drains.insert(node, reason)),
         }
     }
@@ -58,10 +64,10 @@ pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestam
 
 impl DrainingNode<'_> {
     fn next_action(&self) -> DrainAction {
-        if let Some(app) = self.leaving().orphaned_app() {
-            return DrainAction::Wait(vec![format!(
-                "it is back in the balancers, because no other node can take `{app}`"
-            )]);
+        match drain_obstacles(self.fleet, self.observed, self.node) {
+            reasons if reasons.is_empty() => {}
+            reasons if self.now < self.drain.deadline => return DrainAction::Wait(reasons),
+            reasons => return DrainAction::Fail(reasons),
         }
         if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() && !self.has_new_sessions() {
             let left = match self.observed.recent_report(self.node) {
@@ -79,13 +85,6 @@ impl DrainingNode<'_> {
 
     fn await_replacement(&self) -> DrainAction {
         let leaving = self.leaving();
-        let movable = leaving.apps().into_iter().filter(|app| leaving.is_placeable(app));
-        let mut missing: Vec<_> =
-            movable.filter_map(|app| leaving.missing_successor(app, |_| true)).collect();
-        missing.dedup();
-        if !missing.is_empty() {
-            return DrainAction::Wait(truncate_reasons(missing));
-        }
         // A managed balancer that does not respond must not hold the drain for ever.
         let blockers = leaving.drain_blockers(|app| leaving.is_placeable(app));
         if !blockers.is_empty() {
@@ -107,8 +106,8 @@ impl DrainingNode<'_> {
         };
         let leaving = self.leaving();
         let mut blockers = leaving.routing_blockers();
-        if node_report.rotation.is_polled {
-            blockers.push("a balancer that checks it may still have it up".to_owned());
+        if node_report.rotation.may_be_up {
+            blockers.push("it has not been unready for `balancer_delay` yet".to_owned());
         }
         let quiet = (node_report.load.quiet_for + node_report.age).min(self.now.since(self.drain.since));
         let wanted = self.drain.quiet;
@@ -203,6 +202,20 @@ impl DrainingNode<'_> {
     fn leaving(&self) -> LeavingNode<'_> {
         LeavingNode { fleet: self.fleet, observed: self.observed, node: self.node }
     }
+}
+
+/// Names the apps that keep a draining node in the load balancers, because they have no successor.
+pub(crate) fn drain_obstacles(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Vec<String> {
+    let leaving = LeavingNode { fleet, observed, node };
+    if let Some(app) = leaving.orphaned_app() {
+        return vec![format!("it is back in the balancers, because no other node can take `{app}`")];
+    }
+    let phase = fleet.members.get(&node).and_then(|member| member.drain).map(|drain| drain.phase);
+    let apps = if phase == Some(DrainPhase::LameDuck) { leaving.apps() } else { Default::default() };
+    let movable = apps.into_iter().filter(|app| leaving.is_placeable(app));
+    let mut missing = Vec::from_iter(movable.filter_map(|app| leaving.missing_successor(app, |_| true)));
+    missing.dedup();
+    truncate_reasons(missing)
 }
 
 /// Returns the apps that only this node serves and that no other node is eligible for. They go down when the node leaves.

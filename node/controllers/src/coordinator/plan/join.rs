@@ -89,29 +89,26 @@ fn missing_nodes(
     current: &BTreeSet<NodeId>,
     preferred: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
-    let (mut eligible, mut placed) = (0, 0);
+    let placer = &view.placement.placer;
+    let (mut eligible, mut placed) = (0, BTreeSet::new());
     for node in view.fleet.members.keys() {
         let has_app = current.contains(node) || preferred.contains(node);
         if placement::may_run(view.fleet, spec, *node, has_app) && !view.observed.is_lost(*node) {
             eligible += 1;
-            placed += usize::from(current.contains(node));
+            placed.extend(current.get(node).copied());
         }
     }
-    let replicas = match view.fleet.replicas(spec) {
-        Replicas::All => eligible,
-        Replicas::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).min(eligible),
+    let missing = match view.fleet.replicas(spec) {
+        Replicas::Count(count) if placer.shared(spec).is_none() => {
+            let staying = if placed.is_subset(&placer.nodes.stopping) { 0 } else { placed.len() };
+            usize::try_from(count).unwrap_or(usize::MAX).min(eligible).saturating_sub(staying)
+        }
+        Replicas::Count(_) | Replicas::All => eligible - placed.len(),
     };
-    if placed >= replicas {
+    if missing == 0 {
         return Vec::new();
     }
-    let inputs = view.placement_inputs();
-    let nodes = inputs.nodes();
-    let mut loads = inputs.loads.borrow_mut();
-    let chosen = placement::place_among(view.fleet, spec, &(current | preferred), nodes, &loads);
-    let added: Vec<NodeId> =
-        chosen.into_iter().filter(|node| !current.contains(node)).take(replicas - placed).collect();
-    added.iter().for_each(|node| loads.add(*node, spec));
-    added
+    placer.place(spec, &(current | preferred)).difference(current).copied().take(missing).collect()
 }
 
 /// Checks whether a node can be added to an app's unfinished rollout now, and otherwise returns the reason to wait.

@@ -30,8 +30,6 @@ const BAKES_MAX: u32 = 3;
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 /// A node that falls silent in its bake counts as crashed after this time. Until then it may only have lost its link.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Covers the time from the crash of a leader until there is a new one, also after split votes.
-const ELECTION_MAX: Duration = Duration::from_secs(15);
 
 /// The next action of a rollout on one node.
 enum NodeAction {
@@ -397,7 +395,7 @@ impl ActiveRollout<'_> {
 
     /// Returns a balancer that may still send PROXY headers to a port on which the candidate takes none.
     fn proxy_header_sender(&self) -> Option<String> {
-        let plain = names::without_proxy_header(&self.record.spec);
+        let plain = names::without_proxy_header(&self.view.fleet.effective_spec(&self.record.spec));
         let mut balancers = self.view.observed.balancers.iter();
         let sender =
             balancers.find(|balancer| plain.iter().any(|name| balancer.with_proxy_header.contains(name)));
@@ -432,7 +430,8 @@ impl ActiveRollout<'_> {
             || fleet.absences.get(&node).is_some_and(|absence| absence.planned);
         let works = observed.recent_report(node).is_some_and(|report| !report.load.is_stalled);
         // A node that this leader has never heard from may have caused the election, and was silent throughout it.
-        let unobserved = if observed.reports.contains_key(&node) { Duration::ZERO } else { ELECTION_MAX };
+        let unobserved =
+            if observed.reports.contains_key(&node) { Duration::ZERO } else { observed.election_time };
         let served_for = now.since(since).saturating_sub(observed.down_for(node) + unobserved);
         self.bakes() && !has_stopped && !works && served_for < self.policy().bake()
     }

@@ -308,6 +308,7 @@ impl Simulation {
             leader_for,
             since_stall: self.stalled_until.map(|at| Duration::from_millis(now - at)),
             report_timeout: REPORT_TIMEOUT,
+            election_time: Duration::from_secs(15),
             ..ObservedState::default()
         }
     }
@@ -598,7 +599,7 @@ fn kind(transition: &Transition) -> &'static str {
         Transition::JoinRollout { .. } => "join rollout",
         Transition::Note { .. } => "note",
         Transition::ChoosePorts { .. } => "choose ports",
-        Transition::AdvanceDrain { .. } => "drain",
+        Transition::AdvanceDrain { .. } | Transition::FailDrain { .. } => "drain",
         Transition::RecordPresence { .. } => "presence",
         Transition::ChooseTarget { .. } => "choose target",
         Transition::Scale { .. } => "scale",

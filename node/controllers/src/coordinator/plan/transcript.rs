@@ -411,6 +411,7 @@ impl Scenario {
             reports,
             leader_for: self.leader_for,
             report_timeout: REPORT_TIMEOUT,
+            election_time: Duration::from_secs(15),
             lost_after: Some(Duration::from_hours(24)),
             ..ObservedState::default()
         }
@@ -517,6 +518,9 @@ impl Scenario {
             Transition::AdvanceDrain { node, phase, why } => format!("drain {}: {phase}: {why}", name(node)),
             Transition::RecordPresence { node, presence, why } => {
                 format!("{} is {}: {why}", name(node), format!("{presence:?}").to_lowercase())
+            }
+            Transition::FailDrain { node, why } => {
+                format!("fail drain {}: {why}", self.log.fleet.node_name(*node))
             }
             Transition::ChooseTarget { app, pool, chosen } => {
                 format!("choose {chosen} for pool {pool} of {app}")

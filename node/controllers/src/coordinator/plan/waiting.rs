@@ -151,6 +151,11 @@ impl WaitStatus {
         self.reason == WaitReason::Promotion
     }
 
+    /// Whether the app is to leave the node, and has no successor yet.
+    pub(crate) fn is_move(&self) -> bool {
+        matches!(self.reason, WaitReason::Handover { .. } | WaitReason::AwaitingReplacement)
+    }
+
     /// Whether the plan that this is from preceded a promotion or a rollback.
     pub fn is_outdated(&self, rollout: &Rollout) -> bool {
         let is_cleanup = matches!(
@@ -192,6 +197,10 @@ impl WaitStatus {
             WaitReason::HostHandover { host, to } => {
                 Some(format!("app {to} does not serve the host {host} yet"))
             }
+            WaitReason::Handover { reason } => Some(format!("node {node} keeps the app, because {reason}")),
+            WaitReason::AwaitingReplacement => {
+                Some(format!("node {node} keeps the app until another node serves it"))
+            }
             WaitReason::NoCapacity { reason } => Some(format!("the app cannot be placed: {reason}")),
             // A failed order is a problem of its own.
             WaitReason::Certificate { host, reason } => {
@@ -214,8 +223,6 @@ impl WaitStatus {
             | WaitReason::Draining { .. }
             | WaitReason::StillServing
             | WaitReason::Removing { .. }
-            | WaitReason::AwaitingReplacement
-            | WaitReason::Handover { .. }
             | WaitReason::StableFirst
             | WaitReason::Queued { .. } => None,
         }

@@ -11,8 +11,8 @@ use super::{failover, member::port};
 use crate::{
     cluster::{
         observed::{
-            AppLoad, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Obstacle, Outranked,
-            ProbeReport, Readiness, Resolution, Rotation, TargetFailure, TargetReport,
+            Advice, AppLoad, GenerationReport, Generations, ImpairedApps, NodeLoad, Obstacle, ProbeReport,
+            Readiness, Replaced, Resolution, Rotation, TargetFailure, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
@@ -174,8 +174,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
 }
 
 fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
-    let Rotation { ref impaired, is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } =
-        *rotation;
+    let Rotation { ref impaired, is_catching_up, may_be_up, is_rising, wants_to_stop, .. } = *rotation;
     let [incomplete_tcp_ports, incomplete_udp_ports] = ports_to_pb(&rotation.incomplete_ports);
     let down_pools = impaired
         .down_pools
@@ -188,52 +187,15 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
         outdated_apps: impaired.outdated.iter().map(AppName::to_string).collect(),
         down_pools: down_pools.collect(),
         is_catching_up,
-        has_clients,
-        is_polled,
+        may_be_up,
         is_rising,
         wants_to_stop,
-        checks: Some(checks_to_pb(&rotation.checks)),
+        checks: Some(v1::Checks {}),
     }
-}
-
-fn checks_to_pb(checks: &Checks) -> v1::Checks {
-    let Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete, ref sources, .. } = *checks;
-    let [current_tcp_ports, current_udp_ports] = ports_to_pb(current_ports);
-    let [recent_tcp_ports, recent_udp_ports] = ports_to_pb(recent_ports);
-    let sources = sources.iter().map(|(port, &count)| v1::CheckSources {
-        port: port.map_or(0, |port| port.number.into()),
-        is_udp: port.is_some_and(|port| port.is_udp),
-        count,
-    });
-    v1::Checks {
-        current_tcp_ports,
-        current_udp_ports,
-        recent_tcp_ports,
-        recent_udp_ports,
-        has_recent,
-        is_incomplete,
-        sources: sources.collect(),
-        placed_apps: checks.placed_apps.iter().map(AppName::to_string).collect(),
-    }
-}
-
-fn checks(checks: v1::Checks) -> Result<Checks, MalformedMessage> {
-    let sources = checks.sources.iter().map(|&v1::CheckSources { port: number, is_udp, count }| {
-        let number = (number != 0).then(|| port(number)).transpose()?;
-        Ok((number.map(|number| PortId { number, is_udp }), count))
-    });
-    Ok(Checks {
-        sources: sources.collect::<Result<_, MalformedMessage>>()?,
-        current_ports: ports(checks.current_tcp_ports, checks.current_udp_ports)?,
-        recent_ports: ports(checks.recent_tcp_ports, checks.recent_udp_ports)?,
-        has_recent: checks.has_recent,
-        is_incomplete: checks.is_incomplete,
-        placed_apps: apps(&checks.placed_apps)?,
-    })
 }
 
 fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
-    let v1::Rotation { is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } = rotation;
+    let v1::Rotation { is_catching_up, may_be_up, is_rising, wants_to_stop, .. } = rotation;
     let (down, outdated) = (apps(&rotation.down_apps)?, apps(&rotation.outdated_apps)?);
     let mut impaired = ImpairedApps { down, outdated, ..ImpairedApps::default() };
     for (app, pool) in rotation.down_pools.iter().filter_map(|name| name.split_once('/')) {
@@ -244,36 +206,23 @@ fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
         incomplete_ports: Arc::new(ports(rotation.incomplete_tcp_ports, rotation.incomplete_udp_ports)?),
         impaired,
         is_catching_up,
-        has_clients,
-        is_polled,
+        may_be_up,
         is_rising,
         wants_to_stop,
-        checks: Arc::new(checks(rotation.checks.unwrap_or_default())?),
     })
 }
 
-pub fn outranked_to_pb(outranked: &Outranked) -> v1::Outranked {
-    let [tcp_ports, udp_ports] = ports_to_pb(&outranked.ports);
-    v1::Outranked {
-        apps: outranked.apps.iter().map(AppName::to_string).collect(),
-        tcp_ports,
-        udp_ports,
-        node: outranked.node,
-        is_needed: outranked.is_needed,
-        is_draining: outranked.is_draining,
-        is_drained: outranked.is_drained,
-    }
+pub fn advice_to_pb(advice: Advice) -> v1::Advice {
+    let Advice { replaced, is_needed, is_draining, is_drained } = advice;
+    let Replaced { ports, node } = replaced.unwrap_or_default();
+    let [tcp_ports, udp_ports] = ports_to_pb(&ports);
+    v1::Advice { tcp_ports, udp_ports, node, is_needed, is_draining, is_drained }
 }
 
-pub fn outranked(outranked: v1::Outranked) -> Result<Outranked, MalformedMessage> {
-    Ok(Outranked {
-        apps: apps(&outranked.apps)?,
-        ports: ports(outranked.tcp_ports, outranked.udp_ports)?,
-        node: outranked.node,
-        is_needed: outranked.is_needed,
-        is_draining: outranked.is_draining,
-        is_drained: outranked.is_drained,
-    })
+pub fn advice(advice: v1::Advice) -> Result<Advice, MalformedMessage> {
+    let v1::Advice { tcp_ports, udp_ports, node, is_needed, is_draining, is_drained } = advice;
+    let replaced = Some(Replaced { ports: ports(tcp_ports, udp_ports)?, node });
+    Ok(Advice { replaced, is_needed, is_draining, is_drained })
 }
 
 /// Returns the numbers of the TCP ports, and those of the UDP ports.

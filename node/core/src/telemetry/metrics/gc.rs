@@ -196,6 +196,8 @@ mod tests {
         let mut log = TestLog::new();
         let balancer = Balancer {
             apps: [].into(),
+            labels: Default::default(),
+            hides_clients: false,
             min_interval: Duration::ZERO,
             kind: BalancerKind::AgentCheck { port: 7402 },
         };

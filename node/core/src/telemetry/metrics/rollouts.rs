@@ -111,6 +111,7 @@ impl RolloutOutcome {
             | Transition::Note { .. }
             | Transition::ChoosePorts { .. }
             | Transition::AdvanceDrain { .. }
+            | Transition::FailDrain { .. }
             | Transition::RecordPresence { .. }
             | Transition::ChooseTarget { .. }
             | Transition::Scale { .. } => return None,

@@ -42,10 +42,10 @@ pub(super) async fn identify_client(
         .as_ref()
         .map_or(ProxyMode::Off, |filters| filters.proxy_protocol);
     let is_trusted = worker_config.shared.trusts_proxy_header(client.peer.ip());
-    // The fleet makes its balancers send a header to every port that accepts one, and cannot know their source address.
-    // Waiting for it would delay other clients only where the server may speak first.
+    // A header from an unlisted sender closes the connection. Waiting for one would delay the other clients where the
+    // server may speak first, so there the session looks at the first bytes instead.
     let client_speaks_first = worker_config.shared.protocol.is_http() || worker_config.shared.tls().is_some();
-    let is_skipped = !is_trusted
+    let is_unlisted = !is_trusted
         && proxy == ProxyMode::Accept
         && (client_speaks_first || admission.is_balancer(client.peer.ip()));
     let mut permit = match (is_trusted, proxy) {
@@ -55,7 +55,8 @@ pub(super) async fn identify_client(
         (false, ProxyMode::Require) => return Err(RejectReason::ProxyHeader),
     };
     permit.descriptors_left = worker.descriptors.room_above(stream);
-    if !is_trusted && !is_skipped {
+    if !is_trusted && !is_unlisted {
+        client.may_send_header = proxy == ProxyMode::Accept;
         return Ok(permit);
     }
     let is_optional = match proxy {
@@ -92,25 +93,26 @@ pub(super) async fn identify_client(
             return Err(if is_malformed { RejectReason::ProxyHeader } else { RejectReason::ClientClosed });
         }
         // The client waits for the server to speak first, so there is no header.
-        Err(Expiry::Deadline) if is_optional && !has_sent_data.get() => return Ok(permit),
+        Err(Expiry::Deadline) if is_optional && !has_sent_data.get() => {
+            client.may_send_header = !client_speaks_first;
+            return Ok(permit);
+        }
         Err(Expiry::Deadline) => {
             worker.limit_metrics.proxy_header_timeout.inc();
             return Err(RejectReason::ProxyHeader);
         }
         Err(Expiry::Aborted) => return Err(RejectReason::ProxyHeader),
     };
-    if let Some(filters) = &worker_config.shared.listener_filters
-        && (is_trusted || admission.is_balancer(client.peer.ip()))
-    {
-        filters.record_header();
-    }
-    if is_skipped {
+    if is_unlisted {
         if admission.may_warn(worker.clock.now()) {
             let (address, app) =
                 (client.peer.ip().to_canonical(), &worker_config.local.generation.config.app);
-            tracing::warn!(%address, %app, "ignored the PROXY header of a peer that is not in `trusted_proxies`");
+            tracing::warn!(%address, %app, "rejected the PROXY header of a peer that is not in `trusted_proxies`");
         }
-        return Ok(permit);
+        return Err(RejectReason::ProxyHeader);
+    }
+    if let Some(filters) = &worker_config.shared.listener_filters {
+        filters.record_header();
     }
     if let Some((from, to)) = header.addresses {
         client.peer = from;

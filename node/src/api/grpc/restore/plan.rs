@@ -121,7 +121,7 @@ pub(super) fn plan(
     #[rustfmt::skip]
     let Fleet {
         // The steps below restore these.
-        teams: _, trust: _, certificates: _, root: _, issuer: _, apps: _, generations: _, port_reservations: _,
+        teams: _, trust: _, certificates: _, root: _, issuer: _, apps: _, generations: _, port_reservations: _, port_tables: _,
         balancers: _, deferred_balancers: _, domains: _, issuance: _,
         // These are uploaded before the plan is made.
         modules: _,
@@ -136,6 +136,7 @@ pub(super) fn plan(
     planner.with_saved_usage(RestorePlanner::restore_keys);
     planner.restore_users();
     planner.reserve_ports();
+    planner.restore_port_tables();
     let wanted = planner.apps_to_restore(place);
     planner.reserve_domains();
     let before_apps = planner.plan.changes.len();
@@ -205,6 +206,7 @@ impl RestorePlanner<'_> {
                         past: history,
                         sync: self.backup.sync_state(app),
                         chosen: app.chosen.clone(),
+                        port_trust: app.port_trust.clone(),
                     });
                 }
                 Err(reason) => self.add_missing(&format!("app {}", spec.name), reason),

@@ -17,6 +17,13 @@ const location = ({ region, zone }) => [region, zone].filter(Boolean).join(" / "
 /** Returns `text` if the node's measurements are current. */
 const measured = ({ name }, text) => (isReporting(name) ? text : "unknown");
 
+/** Says on which ports load balancers send a node clients, and why not. */
+function readiness({ name }) {
+  const describe = ({ ports, ready, reason }) => `${ready ? "yes" : "no"}${ports.length > 0 ? ` on ${ports.join(", ")}` : ""}: ${reason}`;
+  const { ports = [] } = nodeHealth(name);
+  return ports.length > 0 ? lines(ports.map(describe)) : measured({ name }, "yes");
+}
+
 function drainButton({ name, role, drain: progress }) {
   if (!hasRole("operator") || !isReporting(name) || progress?.leaves) return null;
   return progress ? button("Undrain", () => undrain(name), `Undrain ${name}`) : button("Drain", () => drain(name, role === "leader"), `Drain ${name}`);
@@ -38,12 +45,12 @@ export function nodesPage({ signal }) {
   const targets = targetsSection(signal);
   const row = (node) => {
     const health = nodeHealth(node.name);
-    const cells = [nodeLink(node.name), status(health.state, health.reason), node.role, location(node), node.version, node.apps, measured(node, formatNumber(node.connections)), measured(node, `${node.cpuPercent} %`), drainButton(node)];
+    const cells = [nodeLink(node.name), status(health.state, health.reason), readiness(node), node.role, location(node), node.version, node.apps, measured(node, formatNumber(node.connections)), measured(node, `${node.cpuPercent} %`), drainButton(node)];
     return { key: node.name, cells };
   };
   return () => [
     pageHeading("Nodes", h("span.count", null, state.cluster.nodes.length)),
-    table(["Node", "Health", "Role", "Zone", "Version", "Apps", "Connections", "CPU", ""], state.cluster.nodes.map(row)),
+    table(["Node", "Health", "Ready", "Role", "Zone", "Version", "Apps", "Connections", "CPU", ""], state.cluster.nodes.map(row)),
     targets(),
   ];
 }
@@ -77,6 +84,7 @@ export function nodePage({ segments: [name], signal }) {
 function nodeProperties(node) {
   const labels = Object.entries(node.labels).map((label) => label.join("="));
   return properties([
+    ["Ready", readiness(node)],
     ["Role", node.role],
     ["Zone", location(node)],
     ["Version", node.version],

@@ -10,7 +10,7 @@ use super::{RestorePlanner, is_absent, is_restorable};
 impl RestorePlanner<'_> {
     pub(super) fn report_exports(&mut self, before: &flotilla_raft_store::Fleet) {
         let apps = Vec::from_iter(self.plan.apps.iter().map(|changed| &changed.app));
-        for reason in crate::balancer::export::export_warnings(before, &self.fleet, &apps, false) {
+        for reason in crate::balancer::export::export_warnings(before, &self.fleet, &apps) {
             self.plan.warnings.push(super::RestoreIssue { item: "load balancers".to_owned(), reason });
         }
     }

@@ -9,6 +9,18 @@ use flotilla_spec::{ANY_HOST, AppName, Replicas, claims, split_claim};
 use super::{CHANGE_BYTES, RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
 impl RestorePlanner<'_> {
+    /// A table that the cluster has stays, because it names today's load balancers.
+    pub(super) fn restore_port_tables(&mut self) {
+        let missing =
+            self.backup.port_tables.iter().filter(|(port, _)| !self.fleet.port_tables.contains_key(port));
+        let ports = BTreeMap::from_iter(missing.map(|(port, table)| (*port, table.trust.clone())));
+        if !ports.is_empty()
+            && let Err(reason) = self.attempt(Change::SetPorts { ports })
+        {
+            self.plan.warnings.push(super::RestoreIssue { item: "settings of ports".to_owned(), reason });
+        }
+    }
+
     /// Reserves the ports of all apps in the backup before the first app is restored, so that no app is allocated the
     /// port of another. Their hosts are reserved too, so that a wildcard does not serve them without their access rules.
     pub(super) fn reserve_ports(&mut self) {

@@ -116,7 +116,7 @@ fn a_restore_into_a_new_cluster_restores_everything_with_its_versions() {
     let order = TargetOverride::Drain;
     old.0.apply(Change::SetTarget { app: app("mail"), target: target.clone(), order }).unwrap();
     let kind = BalancerKind::AgentCheck { port: 7402 };
-    let balancer = Balancer { apps: [app("web")].into(), min_interval: std::time::Duration::ZERO, kind };
+    let balancer = Balancer { apps: [app("web")].into(), ..Balancer::new(kind) };
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
 
     let mut new = TestCluster::new();
@@ -225,7 +225,7 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
         options: String::new(),
     };
     let kind = BalancerKind::Haproxy(haproxy);
-    let balancer = Balancer { apps: BTreeSet::new(), min_interval: std::time::Duration::ZERO, kind };
+    let balancer = Balancer::new(kind);
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
 
     let mut new = TestCluster::new();
@@ -318,7 +318,7 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
     let replicas = Some(Replicas::Count(1));
     old.0.apply(Change::ScaleApp { app: app("admin"), replicas, if_version: None }).unwrap();
     let (apps, kind) = ([app("shop"), app("gone")].into(), BalancerKind::Nginx { node: old.join("n2") });
-    let balancer = Balancer { apps, min_interval: std::time::Duration::ZERO, kind };
+    let balancer = Balancer { apps, ..Balancer::new(kind) };
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
     old.0.apply(Change::DeleteApp { app: app("gone"), if_version: None }).unwrap();
 
@@ -348,7 +348,7 @@ fn another_cluster_gets_the_balancers_inactive_until_it_activates_them() {
     let mut old = TestCluster::new();
     old.deploy("web", "80", "");
     let kind = BalancerKind::Nginx { node: LOCAL_NODE };
-    let balancer = Balancer { apps: BTreeSet::new(), min_interval: std::time::Duration::ZERO, kind };
+    let balancer = Balancer::new(kind);
     let put = Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false };
     old.0.apply(put.clone()).unwrap();
     let mut backup = old.0.fleet.clone();
@@ -507,7 +507,7 @@ fn a_restore_gives_no_owner_a_spec_of_another() {
 fn a_restore_starts_no_aborted_app_and_changes_no_active_balancer() {
     let put = |port| {
         let kind = BalancerKind::AgentCheck { port };
-        let balancer = Balancer { apps: [app("shop")].into(), min_interval: std::time::Duration::ZERO, kind };
+        let balancer = Balancer { apps: [app("shop")].into(), ..Balancer::new(kind) };
         Change::PutBalancer { name: "edge".to_owned(), balancer, replace: true }
     };
     let mut cluster = TestCluster::new();
