@@ -185,6 +185,14 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          port serves exactly one app. `flotilla balancer add KIND --help` explains each setting.",
     ),
     explanation(
+        "E0324",
+        "a load balancer would serve the clients wrongly",
+        "Nothing was changed. A load balancer that proxies hides the clients' addresses from rules such as `access.allow`, \
+         unless the port accepts its PROXY header: declare that in a `[[port]]` table, or accept the loss with \
+         --hide-clients. It also cannot tell the apps of a port apart, so all its nodes must have the same ones: choose \
+         one group of nodes with --label.",
+    ),
+    explanation(
         "E0330",
         "invalid ban, pause or maintenance",
         "The message names the invalid address, network, duration or text. Nothing was changed. `flotilla ban add \

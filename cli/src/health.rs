@@ -196,11 +196,13 @@ pub(crate) fn node_json(node: &NodeHealth) -> Value {
             "replaced": (old.replaced_ms > 0).then(|| rfc3339(old.replaced_ms)),
         })
     });
+    let ports =
+        node.ports.iter().map(|one| json!({ "ports": one.ports, "ready": one.ready, "reason": one.reason }));
     json!({
         "name": node.name,
         "state": node.state,
         "reason": node.reason,
-        "ports": crate::json::list(&node.ports, |one| json!({ "ports": one.ports, "ready": one.ready, "reason": one.reason })),
+        "ports": Value::from_iter(ports),
         "oldProcesses": Value::from_iter(old_processes),
     })
 }

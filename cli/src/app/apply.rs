@@ -7,7 +7,7 @@ use flotilla_api::{
         WatchRolloutRequest, app_changed::Outcome,
     },
 };
-use flotilla_spec::{AppSpec, Specs};
+use flotilla_spec::{AppSpec, Port, Specs};
 use serde_json::{Value, json};
 
 use super::{modules, plan, prune};
@@ -223,7 +223,7 @@ pub(crate) async fn submit(
 }
 
 async fn set_ports(globals: &GlobalArgs, client: &Client, specs: &Specs) -> Result<(), Failure> {
-    let request = SetPortsRequest { request: Some(client.request_id()), ports: plan::ports_json(specs) };
+    let request = SetPortsRequest { request: Some(client.request_id()), ports: Port::to_json(&specs.ports) };
     let call = async |channel| fleet(channel).set_ports(request.clone()).await;
     warn(globals, &client.write(globals.rollout_timeout(), call).await?.warnings);
     let ports = Vec::from_iter(specs.ports.keys().map(u16::to_string));

@@ -5,7 +5,7 @@ use flotilla_api::{
     state::AppState,
     v1::{App, AppDescription, ListAppsRequest},
 };
-use flotilla_spec::{AppSpec, file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
+use flotilla_spec::{AppSpec, Format, file_with_ports, to_toml, to_yaml};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{describe, failed_apply};
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Name of the app
     #[arg(required_unless_present = "all")]
     app: Option<String>,
-    /// Print all apps of the fleet as one file
+    /// Print all apps of the fleet, and the settings of its ports, as one file
     #[arg(long, conflicts_with_all = ["app", "version"])]
     all: bool,
     /// Print an earlier version, as listed by `flotilla app history`
@@ -84,17 +84,18 @@ async fn print_all(client: &Client, globals: &GlobalArgs) -> Result<Exit, Failur
         globals.output.note("the fleet has no apps");
         return Ok(Exit::Done);
     }
-    print_file(&specs, globals)?;
+    print_file(&specs, &listed.ports, globals)?;
     Ok(Exit::Done)
 }
 
-/// Prints app specs as one file that `flotilla app apply` accepts.
-pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), Failure> {
-    globals.output.print_file(&match globals.output_arg {
-        OutputArg::Json => file_to_json(specs),
-        OutputArg::Yaml => file_to_yaml(specs),
-        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => file_to_toml(specs),
-    })
+/// Prints app specs and `[[port]]` tables as one file that `flotilla app apply` accepts.
+pub(crate) fn print_file(specs: &[AppSpec], ports: &[u8], globals: &GlobalArgs) -> Result<(), Failure> {
+    let format = match globals.output_arg {
+        OutputArg::Json => Format::Json,
+        OutputArg::Yaml => Format::Yaml,
+        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => Format::Toml,
+    };
+    globals.output.print_file(&file_with_ports(specs, ports, format))
 }
 
 /// Returns an app's newest spec. If applying that spec failed, prints a warning and returns the spec that is serving

@@ -166,6 +166,7 @@ mod tests {
             ..App::default()
         };
         let reply = ListAppsReply {
+            ports: Vec::new(),
             apps: vec![
                 app("web", 41, "serving", &["10.0.0.11:3000", "10.0.0.12:3000", "10.0.0.13:3000"]),
                 App {

@@ -131,16 +131,11 @@ pub(crate) async fn fetch(
         modules: modules::pending(&specs.modules),
         sender: sender.into(),
         acme,
-        ports: ports_json(specs),
+        ports: flotilla_spec::Port::to_json(&specs.ports),
     };
     let reply = client.read(async |channel| fleet(channel).plan_apps(request.clone()).await).await?;
     let new_acme = specs.acme.as_ref().filter(|_| reply.changes_acme).map(|acme| acme.directory.clone());
     Ok(Plan { reply, new_acme })
-}
-
-pub(super) fn ports_json(specs: &Specs) -> Vec<u8> {
-    let tables = Some(flotilla_spec::Port::tables(&specs.ports)).filter(|tables| !tables.is_empty());
-    tables.and_then(|tables| serde_json::to_vec(&tables).ok()).unwrap_or_default()
 }
 
 fn render(reply: &PlanAppsReply, style: Style) -> String {

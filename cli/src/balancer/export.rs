@@ -158,13 +158,17 @@ async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(
 /// Adds to `text` the upstreams that only the `earlier` file has. The user's configuration may still refer to them, and
 /// nginx would then neither reload nor start.
 fn with_earlier_upstreams(mut text: String, earlier: &str) -> String {
-    for header in earlier.lines().filter(|line| line.starts_with("upstream ")) {
-        if !text.lines().any(|line| line == header) {
+    for name in upstream_names(earlier) {
+        if !upstream_names(&text).any(|other| other == name) {
             // nginx rejects an upstream without servers.
-            text.extend([header, "\n    server 127.0.0.1:1 down;\n}\n"]);
+            text.extend(["upstream ", name, " {\n    server 127.0.0.1:1 down;\n}\n"]);
         }
     }
     text
+}
+
+fn upstream_names(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter_map(|line| line.strip_prefix("upstream ")?.split([' ', '{']).next())
 }
 
 /// Replaces the file atomically, so that readers never see a partial file.

@@ -51,7 +51,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         .note(format!("{store} of node {} has {apps} missing from or different in the cluster", args.node));
     if !lost.specs.is_empty() {
         let specs: Result<Vec<_>, _> = lost.specs.iter().map(|spec| AppSpec::from_json(spec)).collect();
-        print_file(&specs.context("failed to read a spec that the node sent")?, globals)?;
+        print_file(&specs.context("failed to read a spec that the node sent")?, &[], globals)?;
     }
     Ok(Exit::Done)
 }

@@ -127,8 +127,8 @@ mod tests {
         assert_eq!(
             render(&[node], &output),
             "\
-NODE  ID  REGION  ZONE  ROLE    STATE  VERSION  APPS  CONNS  ADDRESS         REPORT  LABELS
-n1     1  dev     a     leader  ready  0.1.0       2      7  127.0.0.1:7400  1s ago  gpu=no,ssd=yes
+NODE  ID  REGION  ZONE  ROLE    STATE  VERSION  APPS  CONNS  ADDRESS         READY  REPORT  LABELS
+n1     1  dev     a     leader  ready  0.1.0       2      7  127.0.0.1:7400  -      1s ago  gpu=no,ssd=yes
 "
         );
     }

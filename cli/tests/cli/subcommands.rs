@@ -142,7 +142,7 @@ async fn the_next_address_is_tried_when_the_first_is_unavailable() {
     let unavailable =
         FakeFleet::start(Script { list: queue([Err(Status::unavailable("stopping"))]), ..Script::default() });
     let unavailable = unavailable.await;
-    let apps = ListAppsReply { apps: vec![app("web")], index: 1 };
+    let apps = ListAppsReply { apps: vec![app("web")], index: 1, ports: Vec::new() };
     let fleet = FakeFleet::start(Script { list: queue([Ok(apps)]), ..Script::default() }).await;
     let output = run(&[&unavailable, &fleet], &["app", "list", "--no-headers"]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -350,7 +350,7 @@ async fn following_events_resumes_on_another_node_after_the_last_index() {
 #[tokio::test]
 async fn an_unknown_name_is_exit_6_with_a_suggestion() {
     let not_found = api_error(Code::NotFound, "E0301", "there is no app `wbe`");
-    let apps = ListAppsReply { apps: vec![app("mail"), app("web")], index: 1 };
+    let apps = ListAppsReply { apps: vec![app("mail"), app("web")], index: 1, ports: Vec::new() };
     let script = Script { describe: queue([Err(not_found)]), list: queue([Ok(apps)]), ..Script::default() };
     let fleet = FakeFleet::start(script).await;
     let output = run(&[&fleet], &["app", "describe", "wbe"]).await;
@@ -383,7 +383,7 @@ fn mask_elapsed_time(text: &str) -> String {
 async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
     let deleting = || {
         let app = App { state: "deleting".to_owned(), nodes_placed: 2, ..app("web") };
-        Ok(ListAppsReply { apps: vec![app], index: 1 })
+        Ok(ListAppsReply { apps: vec![app], index: 1, ports: Vec::new() })
     };
     let described = |desired: [&str; 2]| {
         let on = |(node, desired): (&str, &str)| NodeGeneration {
@@ -394,8 +394,9 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
         let nodes = ["n1", "n2"].into_iter().zip(desired).map(on).collect();
         Ok(AppDescription { app: Some(app("web")), nodes, ..AppDescription::default() })
     };
-    let gone = || Ok(ListAppsReply { apps: vec![app("mail")], index: 2 });
-    let stale = || Ok(ListAppsReply { apps: vec![App { wanted: 41, ..app("web") }], index: 1 });
+    let gone = || Ok(ListAppsReply { apps: vec![app("mail")], index: 2, ports: Vec::new() });
+    let stale =
+        || Ok(ListAppsReply { apps: vec![App { wanted: 41, ..app("web") }], index: 1, ports: Vec::new() });
     let draining = "app=web phase=deleting draining on n1, n2\napp=web phase=deleting draining on n2\n";
     let closing = "app=web phase=deleting closing its ports\n";
     for (wait, out, err) in [
@@ -522,7 +523,7 @@ async fn an_invalid_spec_never_reaches_the_fleet() {
 #[tokio::test]
 async fn a_node_that_accepts_but_never_responds_does_not_delay_a_read_for_long() {
     let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let apps = ListAppsReply { apps: vec![app("web")], index: 1 };
+    let apps = ListAppsReply { apps: vec![app("web")], index: 1, ports: Vec::new() };
     let fleet = FakeFleet::start(Script { list: queue([Ok(apps)]), ..Script::default() }).await;
     let addresses = format!("{},{}", unresponsive.local_addr().unwrap(), fleet.address);
     let started = Instant::now();

@@ -154,8 +154,8 @@ struct SyncController {
     term: u64,
     since: Instant,
     /// The node liveness from which the backends of external load balancers were last computed: the ids of the live
-    /// nodes, and whether nodes that had not reported to the leader yet were treated as down.
-    last_liveness: Option<(Vec<NodeId>, bool)>,
+    /// nodes, each with whether it has the ports' settings, and whether nodes that had not reported to the leader yet were treated as down.
+    last_liveness: Option<(Vec<(NodeId, bool)>, bool)>,
     /// The sync task of each external load balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
     tasks: JoinSet<()>,
@@ -181,8 +181,15 @@ impl SyncController {
     /// result to avoid recomputing the desired state of the external load balancers on every tick, which is expensive
     /// with 10,000 apps.
     fn refresh_liveness(&mut self, state: &Balancers, fleet: &flotilla_raft_store::Fleet) -> bool {
-        let live =
-            fleet.members.keys().copied().filter(|node| state.replica.liveness.is_live(*node)).collect();
+        // A report that differs only in its log index is no change.
+        let headers_since = fleet.port_tables.values().map(|table| table.headers_since).max();
+        let has_settings = |node| {
+            headers_since.is_none_or(|index| {
+                state.reports.last_report(node).is_some_and(|(_, last)| last.applied >= index)
+            })
+        };
+        let live = fleet.members.keys().copied().filter(|node| state.replica.liveness.is_live(*node));
+        let live = live.map(|node| (node, has_settings(node))).collect();
         let liveness = Some((live, state.replica.liveness.grace_period_elapsed(self.since.elapsed())));
         let has_changed = self.last_liveness != liveness;
         self.last_liveness = liveness;

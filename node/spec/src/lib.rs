@@ -67,7 +67,7 @@ pub use port_sharing::{
     is_claim_prefix, port_claims, settings_mismatch, split_claim,
 };
 pub use reference::REFERENCE;
-pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
+pub use render::{file_to_json, file_to_toml, file_to_yaml, file_with_ports, to_toml, to_yaml};
 pub use resource::{Reference, Resource, SECRET_PREFIX, Usage, certificate_names, resources};
 pub use route_order::Bypass;
 pub use secret::{header_secrets, mask, redact, scrub, secrets};

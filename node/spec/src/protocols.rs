@@ -102,7 +102,7 @@ mod tests {
             ("'udp:53'", "limits.rate = { per_second = 2, scope = 'fleet' }", Some("cannot wait")),
             ("'udp:53'", "upstream.protocol = 'http2'", Some("applies only to HTTP")),
             ("'udp:53'", "hosts = ['a.example']", Some("no host name")),
-            ("{ port = 80, client_ip_header = 'proxy_protocol' }", "", Some("accepts no PROXY header")),
+            ("{ port = 0, client_ip_header = 'proxy_protocol' }", "", Some("accepts no PROXY header")),
         ] {
             let text = format!("[[app]]\nname = 'web'\nlisten = [{listen}]\ntargets = ['a:1']\n{more}");
             match (parse(&text, Format::Toml), expected) {

@@ -68,7 +68,8 @@ mod tests {
             Ok(file) => {
                 let violations =
                     validate(&file.app[0]).into_iter().filter(|violation| violation.code == MISSING);
-                violations.count() + usize::from(file.acme.find_error().is_some())
+                let settings = [file.acme.find_error().is_some(), file.port[0].port.is_empty()];
+                violations.count() + settings.into_iter().filter(|is_missing| *is_missing).count()
             }
             Err(_) => usize::MAX,
         };

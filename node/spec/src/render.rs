@@ -1,11 +1,11 @@
 //! Renders specs as TOML, YAML or JSON for users, omitting fields that have their default value.
 
-use std::{fmt::Write as _, slice};
+use std::{collections::BTreeMap, fmt::Write as _, slice};
 
 use serde::Serialize;
 
 use crate::{
-    AppSpec,
+    AppSpec, Format,
     document::{Node, Value, resolve_plain},
 };
 
@@ -44,6 +44,30 @@ pub fn file_to_json(apps: &[AppSpec]) -> String {
     let app = |spec: &AppSpec| String::from_utf8(spec.to_json()).expect("JSON is UTF-8");
     let apps: Vec<String> = apps.iter().map(app).collect();
     format!("{{\"version\":1,\"app\":[\n{}\n]}}\n", apps.join(",\n"))
+}
+
+/// Renders apps, followed by the `[[port]]` tables that [`crate::Port::to_json`] has returned.
+pub fn file_with_ports(apps: &[AppSpec], ports: &[u8], format: Format) -> String {
+    let tables = (!ports.is_empty()).then(|| Node::from_json(ports));
+    match (format, tables) {
+        (Format::Toml, None) => file_to_toml(apps),
+        (Format::Yaml, None) => file_to_yaml(apps),
+        (Format::Json, None) => file_to_json(apps),
+        (Format::Toml, Some(tables)) => {
+            let tables = toml::to_string_pretty(&BTreeMap::from([("port", tables)]));
+            file_to_toml(apps) + "\n" + &tables.expect("every value of a spec can be represented in TOML")
+        }
+        (Format::Yaml, Some(tables)) => {
+            let mut text = file_to_yaml(apps) + "port:\n  ";
+            write_yaml_value(&tables.value, 2, &mut text);
+            text
+        }
+        (Format::Json, Some(_)) => file_to_json(apps).replacen(
+            "\"app\"",
+            &format!("\"port\":{},\"app\"", String::from_utf8_lossy(ports)),
+            1,
+        ),
+    }
 }
 
 /// Writes a value in YAML block style, indented by `indent` spaces. The caller has already started its first line.

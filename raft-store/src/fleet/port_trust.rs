@@ -82,32 +82,55 @@ impl Fleet {
         })
     }
 
-    /// Stores `[[port]]` tables, and removes those of the ports with empty settings.
+    /// Returns the settings that the listeners do not show: the tables, and what apps have kept of a listener that is gone.
+    pub fn port_settings(&self) -> PortTrusts {
+        let apps = || self.apps.values().filter(|app| !app.deleted);
+        let mut ports = PortTrusts::from_iter(apps().flat_map(|app| app.port_trust.clone()));
+        for listen in apps().flat_map(|app| &self.current_spec(app).listen) {
+            if ports.get(&listen.port) == Some(&listen.trust()) && listen.has_fixed_tcp_port() {
+                ports.remove(&listen.port);
+            }
+        }
+        ports.retain(|_, trust| !trust.is_empty());
+        ports.extend(self.port_tables.iter().map(|(port, table)| (*port, table.trust.clone())));
+        ports
+    }
+
+    /// Stores `[[port]]` tables. Empty settings remove the table, and then only what all listeners say holds.
     pub(super) fn set_ports(&mut self, at: LogPosition, ports: &PortTrusts) {
         for (&port, trust) in ports {
-            let before = self.port_tables.get(&port);
-            if before.map(|table| &table.trust) == Some(trust).filter(|trust| !trust.is_empty()) {
+            if self.port_settings().get(&port) == Some(trust).filter(|trust| !trust.is_empty())
+                && self.port_tables.contains_key(&port) != trust.is_empty()
+            {
                 continue;
             }
-            let is_off = |(_, app): (NodeId, &App)| {
-                let listen = listener_on(self.current_spec(app), port);
-                listen.is_some_and(|one| {
-                    self.effective_listener(&app.spec.name, one).proxy_protocol == ProxyMode::Off
-                })
-            };
-            let headers_since = if self.owners_of(port).any(is_off) {
-                at.index
-            } else {
-                before.map_or(0, |table| table.headers_since)
-            };
-            let recorded = self.apps.iter().filter(|(_, app)| app.port_trust.contains_key(&port));
-            for name in Vec::from_iter(recorded.map(|(name, _)| name.clone())) {
-                Arc::make_mut(&mut self.apps[&name]).port_trust.remove(&port);
-            }
-            self.port_tables.remove(&port);
-            self.port_tables.extend(
-                (!trust.is_empty()).then(|| (port, PortTable { trust: trust.clone(), headers_since })),
-            );
+            let listeners = self
+                .apps
+                .iter()
+                .filter_map(|(name, app)| Some((name, listener_on(self.current_spec(app), port)?)));
+            let was_off = listeners
+                .clone()
+                .any(|(app, one)| self.effective_listener(app, one).proxy_protocol == ProxyMode::Off);
+            let own = BTreeMap::from_iter(listeners.map(|(app, one)| (app.clone(), one.trust())));
+            let mut declared = own.values().filter(|trust| !trust.is_empty());
+            let agreed = declared
+                .next()
+                .filter(|first| declared.all(|other| other == *first))
+                .cloned()
+                .unwrap_or_default();
+            let recorded = self.apps.iter().map(|(name, app)| {
+                let mut recorded = app.port_trust.clone();
+                recorded.remove(&port);
+                if trust.is_empty() && own.get(name).is_some_and(|own| *own != agreed) {
+                    recorded.insert(port, agreed.clone());
+                }
+                (name.clone(), recorded)
+            });
+            self.record_port_trust(recorded.collect());
+            let before = self.port_tables.remove(&port).map_or(0, |table| table.headers_since);
+            let table =
+                PortTable { trust: trust.clone(), headers_since: if was_off { at.index } else { before } };
+            self.port_tables.extend((!trust.is_empty()).then_some((port, table)));
             let verb = if trust.is_empty() { "removed" } else { "set" };
             self.record_event(at, None, None, format!("settings of port {port} {verb}"));
         }
@@ -153,15 +176,32 @@ impl Fleet {
                 Some(Neighbour { node, spec, listen: listener_on(spec, port)? })
             })
         };
-        let declared = |listen: &Listen, source| match source {
-            VersionSource::Apply => Some(listen.trust()).filter(|trust| !trust.is_empty()),
+        let has_declared = |spec: &AppSpec| {
+            let before =
+                self.live_app(&spec.name).ok().and_then(|app| listener_on(self.current_spec(app), port));
+            before.is_some_and(|listen| !listen.takes_port_settings())
+        };
+        // The last listener that has declared the settings takes them away from the others too.
+        let revokes = |spec: &AppSpec| {
+            let all = listeners
+                .iter()
+                .map(|&(spec, listen, _)| (spec, listen))
+                .chain(staying().map(|one| (one.spec, one.listen)));
+            has_declared(spec)
+                && all
+                    .filter(|(other, _)| !are_disjoint(&spec.placement, &other.placement))
+                    .all(|(_, listen)| listen.takes_port_settings())
+        };
+        let declared = |spec: &AppSpec, listen: &Listen, source| match source {
+            VersionSource::Apply => Some(listen.trust()).filter(|trust| !trust.is_empty() || revokes(spec)),
             VersionSource::Rollback => None,
             VersionSource::Restore(saved) => {
                 saved.get(&port).cloned().or(Some(listen.trust()).filter(|own| !own.is_empty()))
             }
         };
-        let declarations =
-            listeners.iter().filter_map(|&(spec, listen, source)| Some((spec, declared(listen, source)?)));
+        let declarations = listeners
+            .iter()
+            .filter_map(|&(spec, listen, source)| Some((spec, declared(spec, listen, source)?)));
         let (declarations, first) = (Vec::from_iter(declarations), staying().next());
         for &(spec, listen, source) in listeners {
             // Apps that no node can run together have different ports with one number.
@@ -174,16 +214,14 @@ impl Fleet {
             };
             let of_port =
                 neighbours().next().map(|one| self.effective_listener(&one.spec.name, one.listen).trust());
-            let before =
-                self.live_app(&spec.name).ok().and_then(|app| listener_on(self.current_spec(app), port));
-            let has_declared = before.is_some_and(|listen| !listen.takes_port_settings());
+            let has_declared = has_declared(spec);
             let own_record = recorded[&spec.name].get(&port).cloned();
             let of_apply = declarations.iter().find(|(other, _)| is_near(other));
             let refuse = |node: String, owner: &AppName| {
                 let why = format!("{TRUST_MISMATCH}; declare them once, in a `[[port]]` table");
                 Err(Rejection::CannotShare { port, node, app: spec.name.clone(), owner: owner.clone(), why })
             };
-            let trust = match (declared(listen, source), source) {
+            let trust = match (declared(spec, listen, source), source) {
                 (Some(trust), _)
                     if let Some((other, _)) = of_apply.filter(|(_, theirs)| *theirs != trust) =>
                 {

@@ -113,6 +113,7 @@ fn property(field: &Field<'_>) -> Value {
         ("path_prefix" | "hashed", _) => {
             json!({ "type": ["string", "array"], "items": { "type": "string" } })
         }
+        ("port", Value::Array(_)) => json!({ "type": ["integer", "array"], "items": { "type": "integer" } }),
         ("certificate", _) => json!({ "type": ["string", "object", "array"] }),
         (_, Value::Array(items)) => json!({ "type": "array", "items": value_schema(items, &alternatives) }),
         (_, value) => value_schema(std::slice::from_ref(value), &alternatives),

@@ -156,6 +156,7 @@ mod tests {
     use super::*;
     use crate::{
         balancer::testing::{NODES, Scenario, shared},
+        coordinator::placement::{LivenessSets, Placer},
         testing::{app, spec},
     };
 
@@ -188,6 +189,29 @@ mod tests {
                 (Err(error), Err(expected)) => assert!(error.starts_with(expected), "{error}"),
                 (found, _) => panic!("{apps:?} {label:?}: {found:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn an_app_moves_within_the_nodes_of_its_load_balancer() {
+        let one = r#","placement":{"replicas":1}"#;
+        for [from, to] in [[NODES[0], NODES[1]], [NODES[0], NODES[2]], [NODES[2], NODES[1]]] {
+            let mut scenario = Scenario::default();
+            [from, to].into_iter().for_each(|node| scenario.label(node, "net", "public"));
+            for (name, value) in [("edge", "public"), ("inner", "")] {
+                let labels = [("net".to_owned(), value.to_owned())].into();
+                let kind = BalancerKind::AgentCheck { port: 7402 + u16::from(value.is_empty()) };
+                let balancer = Balancer { labels, ..Balancer::new(kind) };
+                scenario
+                    .log
+                    .apply(Change::PutBalancer { name: name.to_owned(), balancer, replace: false })
+                    .unwrap();
+            }
+            scenario.apply("db", "81", one, &[from]);
+            let live = NODES.into_iter().filter(|node| *node != from).collect();
+            let nodes = LivenessSets { live, stopping: [from].into(), ..LivenessSets::default() };
+            let placer = Placer::new(&scenario.log.fleet, nodes, []);
+            assert_eq!(placer.place(&spec("db", "81", one), &[from].into()), [to].into());
         }
     }
 

@@ -242,9 +242,9 @@ struct NodeRanker<'a> {
 }
 
 /// Cost of placing a unit on a node; lower is better. Its fields are compared in order: whether the node is down, how many
-/// of the unit's apps it has, the replicas in its failure domain, its load relative to its weight, and its id. The second
-/// makes a move that has begun for one app end for all.
-type Cost = (bool, Reverse<usize>, usize, u64, NodeId);
+/// of the unit's load balancers lack it, how many of the unit's apps it has, the replicas in its failure domain, its load
+/// relative to its weight, and its id. The third makes a move that has begun for one app end for all.
+type Cost = (bool, usize, Reverse<usize>, usize, u64, NodeId);
 
 impl NodeRanker<'_> {
     /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
@@ -274,8 +274,8 @@ impl NodeRanker<'_> {
         let extra_ports = if chosen.contains(&node) { 0 } else { self.unit.port_count() };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
-        let held = Reverse(self.unit.apps_on(node));
-        (!self.live.contains(&node), held, self.replicas_in_domain(chosen, node), load, node)
+        let (unlisted, held) = (self.unit.balancers_without(node), Reverse(self.unit.apps_on(node)));
+        (!self.live.contains(&node), unlisted, held, self.replicas_in_domain(chosen, node), load, node)
     }
 
     /// Number of nodes already chosen for the app that are in the same failure domain as `node`.

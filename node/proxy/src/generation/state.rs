@@ -347,9 +347,10 @@ impl ActiveConfig {
         self.listener_filters.as_ref().is_some_and(|filters| filters.proxy_header_senders.contains(peer))
     }
 
-    /// Whether `peer` is a trusted proxy.
+    /// Whether `peer` is a trusted proxy, or a load balancer that cannot name its client because UDP has no PROXY header.
     pub(crate) fn trusts(&self, peer: IpAddr) -> bool {
         self.listener_filters.as_ref().is_some_and(|filters| filters.trusted_proxies.contains(peer))
+            || self.lacks_proxy_header && self.trusts_proxy_header(peer)
     }
 
     /// Whether filters or a log template of either generation read the details of a connection.

@@ -55,15 +55,16 @@ impl Port {
         }
     }
 
-    /// Returns one table for each port.
-    pub fn tables(ports: &PortTrusts) -> Vec<Self> {
+    /// Returns a list with one table for each port; no bytes if there is none.
+    pub fn to_json(ports: &PortTrusts) -> Vec<u8> {
         let table = |(port, PortTrust { proxy_protocol, trusted_proxies, forwarding_proxies })| Self {
             port: vec![port],
             proxy_protocol,
             trusted_proxies,
             forwarding_proxies,
         };
-        ports.clone().into_iter().map(table).collect()
+        let tables = Vec::from_iter(ports.clone().into_iter().map(table));
+        serde_json::to_vec(&tables).ok().filter(|_| !ports.is_empty()).unwrap_or_default()
     }
 }
 

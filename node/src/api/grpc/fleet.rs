@@ -236,7 +236,12 @@ impl fleet_server::Fleet for Service {
                 let app = v1::App { is_out_of_scope, ..convert::app_to_pb(&fleet, app, observed.as_ref())? };
                 Some(convert::with_health(app, &fleet, current.as_ref(), suspension, &expired))
             });
-        Ok(Response::new(v1::ListAppsReply { apps: apps.collect(), index: fleet.index }))
+        let ports = if visibility.team().is_none() {
+            flotilla_spec::Port::to_json(&fleet.port_settings())
+        } else {
+            Vec::new()
+        };
+        Ok(Response::new(v1::ListAppsReply { apps: apps.collect(), index: fleet.index, ports }))
     }
 
     async fn describe_app(&self, request: Request<v1::DescribeAppRequest>) -> RpcResult<v1::AppDescription> {

@@ -23,10 +23,8 @@ pub(super) async fn set(
 ) -> Result<v1::SetPortsReply, Status> {
     let (before, ports) = (caller.fleet(), parse(&request.ports)?);
     let after = with_tables(&before, &ports, caller.now())?;
-    let apps = BTreeSet::from_iter(
-        ports.keys().flat_map(|port| before.owners_of(*port)).map(|(_, app)| &app.spec.name),
-    );
-    let warnings = export_warnings(&before, &after, &Vec::from_iter(apps)).into_iter().take(1).collect();
+    let apps = ports.keys().filter_map(|port| before.owners_of(*port).next()).map(|(_, app)| &app.spec.name);
+    let warnings = export_warnings(&before, &after, &Vec::from_iter(apps));
     let result = caller.propose(request_id(request.request), Change::SetPorts { ports }).await?;
     result.map_err(|rejection| rejected(&rejection))?;
     let (fleet, deadline) = (caller.fleet(), tokio::time::Instant::now() + APPLY_TIMEOUT);
@@ -72,10 +70,13 @@ pub(super) fn with_tables(before: &Fleet, ports: &PortTrusts, time: Timestamp) -
     Ok(after)
 }
 
-/// Returns the ports whose tables differ.
+/// Returns the ports whose tables differ, or that have lost settings which no listener declares.
 pub(super) fn changed(before: &Fleet, after: &Fleet) -> BTreeSet<u16> {
-    let ports = before.port_tables.keys().chain(after.port_tables.keys()).copied();
-    ports.filter(|port| before.port_tables.get(port) != after.port_tables.get(port)).collect()
+    let (old, new) = (before.port_settings(), after.port_settings());
+    let differs = |port: &u16| {
+        old.get(port) != new.get(port) || before.port_tables.get(port) != after.port_tables.get(port)
+    };
+    old.keys().chain(new.keys()).copied().filter(differs).collect()
 }
 
 /// Rejects a listener that contradicts the table of its port.

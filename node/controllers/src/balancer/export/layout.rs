@@ -88,7 +88,12 @@ fn group<'a>(
 ) -> Vec<Listed<'a>> {
     let specs = specs_on(fleet, service.port_id());
     let is_listed = |(node, _): &Listed<'_>| {
-        selection.has_node(node.member, &specs) || service.endpoints.iter().any(|one| one.node == node.id)
+        // An app may move to a node that has none of the port's apps, and until then that node fails its checks.
+        let is_free = selection.has_labels(node.member)
+            && !specs.iter().any(|spec| node.member.matches(&spec.placement));
+        is_free
+            || selection.has_node(node.member, &specs)
+            || service.endpoints.iter().any(|one| one.node == node.id)
     };
     nodes.iter().copied().filter(is_listed).collect()
 }

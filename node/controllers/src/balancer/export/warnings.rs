@@ -36,16 +36,15 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName]) -> Vec<
         }
     });
     let kept = || changes.iter().filter_map(|(app, [old, new])| Some((app, (*old)?, (*new)?)));
-    let plain = kept().filter_map(|(app, old, new)| {
+    let plain = BTreeSet::from_iter(kept().flat_map(|(_, old, new)| {
         let (old, new) = (&before.effective_spec(old), &after.effective_spec(new));
         let is_off = |listen: &Listen| listen.proxy_protocol == ProxyMode::Off;
         let is_dropped =
-            |one: &Listen| !is_off(one) && listeners_on(new, PortId::of(one, one.port)).any(is_off);
-        old.listen
-            .iter()
-            .any(is_dropped)
-            .then(|| format!("`{app}` no longer takes PROXY headers: {EXPORT_AGAIN}"))
-    });
+            |one: &&Listen| !is_off(one) && listeners_on(new, PortId::of(one, one.port)).any(is_off);
+        Vec::from_iter(old.listen.iter().filter(is_dropped).map(|one| one.port))
+    }));
+    let plain =
+        plain.into_iter().map(|port| format!("port {port} no longer takes PROXY headers: {EXPORT_AGAIN}"));
     let closed = kept().filter(|_| has_balancer).filter_map(|(app, old, new)| {
         let is_public = |listen: &Listen| listen.port != 0 && !listen.address.is_loopback();
         let mut ports = old.listen.iter().filter(|one| is_public(one)).map(|one| PortId::of(one, one.port));

@@ -144,7 +144,11 @@ impl Movable<'_> {
         fits: impl Fn(NodeId) -> bool,
     ) -> Option<Move> {
         let (Self { unit, eligible }, mut nodes) = (self, self.unit.nodes());
-        let free = eligible.keys().copied().filter(|node| live.contains(node) && fits(*node));
+        let unlisted = nodes.iter().map(|node| unit.balancers_without(*node)).min()?;
+        let free = eligible
+            .keys()
+            .copied()
+            .filter(|node| live.contains(node) && unit.balancers_without(*node) <= unlisted && fits(*node));
         let to = free.min_by_key(|node| NodeRanker { unit, eligible, live, loads }.cost(&nodes, *node))?;
         // Compare the nodes as they will be while both have the unit.
         let mut loads = loads.clone();
@@ -152,7 +156,7 @@ impl Movable<'_> {
         nodes.insert(to);
         let ranker = NodeRanker { unit, eligible, live, loads: &loads };
         let cost = |node: NodeId| {
-            let (_, _, replicas, load, _) = ranker.cost(&nodes, node);
+            let (.., replicas, load, _) = ranker.cost(&nodes, node);
             (replicas, load, node)
         };
         let (from_replicas, from_load, from) = nodes.iter().copied().map(cost).max()?;

@@ -7,7 +7,7 @@ use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
 
 use super::{is_eligible, port_count};
 use crate::balancer::{
-    groups::{apps_on, selector},
+    groups::{Selection, apps_on, selector},
     readiness::{fixed_ports, is_restricted},
 };
 
@@ -18,6 +18,8 @@ pub(crate) struct Unit {
     demands: Vec<(Placement, usize)>,
     /// How many of the apps each node has.
     held: BTreeMap<NodeId, usize>,
+    /// For each member, how many of the unit's registered load balancers lack it.
+    unlisted: BTreeMap<NodeId, usize>,
     port_count: u64,
     pub(super) spreads_over_zones: bool,
 }
@@ -25,6 +27,7 @@ pub(crate) struct Unit {
 impl Unit {
     pub(super) fn alone(fleet: &Fleet, spec: &AppSpec, current: &BTreeSet<NodeId>) -> Self {
         Self { held: current.iter().map(|node| (*node, 1)).collect(), ..Self::of(fleet, &[spec]) }
+            .with_balancers(fleet)
     }
 
     /// Returns the unit of an app with its ports; `None` if it shares none. `spec` must be stored or `incoming`.
@@ -63,7 +66,7 @@ impl Unit {
                 Some((node, unit.apps.iter().filter(is_held).count())).filter(|(_, count)| *count > 0),
             );
         }
-        Some((unit, ports))
+        Some((unit.with_balancers(fleet), ports))
     }
 
     fn of(fleet: &Fleet, specs: &[&AppSpec]) -> Self {
@@ -82,8 +85,33 @@ impl Unit {
             apps: apps.into_keys().cloned().collect(),
             demands: demands.into_values().map(|(placement, most)| (placement.clone(), most)).collect(),
             held: BTreeMap::new(),
+            unlisted: BTreeMap::new(),
             spreads_over_zones: specs.iter().any(|spec| spec.placement.spread == Spread::Zone),
         }
+    }
+
+    /// The unit's load balancers are those that have one of its nodes, or else all that are for one of its apps.
+    fn with_balancers(mut self, fleet: &Fleet) -> Self {
+        let all = fleet.balancers.values().map(|balancer| Selection::of(balancer));
+        let (in_use, others): (Vec<_>, _) =
+            all.filter(|one| self.apps.iter().any(|app| one.has_app(app))).partition(|one| {
+                self.held
+                    .keys()
+                    .filter_map(|node| fleet.members.get(node))
+                    .any(|member| one.has_labels(member))
+            });
+        let balancers = if in_use.is_empty() { others } else { in_use };
+        let lacking = |member| balancers.iter().filter(|one| !one.has_labels(member)).count();
+        self.unlisted = fleet
+            .current_members()
+            .map(|(node, member)| (node, lacking(member)))
+            .filter(|(_, count)| *count > 0)
+            .collect();
+        self
+    }
+
+    pub(super) fn balancers_without(&self, node: NodeId) -> usize {
+        self.unlisted.get(&node).copied().unwrap_or(0)
     }
 
     pub(crate) fn apps(&self) -> impl Iterator<Item = &AppName> {

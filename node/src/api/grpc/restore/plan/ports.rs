@@ -3,21 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_raft_store::{App, Change, Fleet, ListenerHost, PortsByNode, Reservation, RestoreChange};
+use flotilla_raft_store::{
+    App, Change, Fleet, ListenerHost, PortTable, PortsByNode, Reservation, RestoreChange,
+};
 use flotilla_spec::{ANY_HOST, AppName, Replicas, claims, split_claim};
 
 use super::{CHANGE_BYTES, RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
 impl RestorePlanner<'_> {
-    /// A table that the cluster has stays, because it names today's load balancers.
     pub(super) fn restore_port_tables(&mut self) {
-        let missing =
-            self.backup.port_tables.iter().filter(|(port, _)| !self.fleet.port_tables.contains_key(port));
-        let ports = BTreeMap::from_iter(missing.map(|(port, table)| (*port, table.trust.clone())));
-        if !ports.is_empty()
-            && let Err(reason) = self.attempt(Change::SetPorts { ports })
-        {
-            self.plan.warnings.push(super::RestoreIssue { item: "settings of ports".to_owned(), reason });
+        for (&port, PortTable { trust, .. }) in &self.backup.port_tables {
+            if self.fleet.port_tables.get(&port).is_none_or(|table| table.trust != *trust) {
+                self.restore_item(
+                    format!("[[port]] {port}"),
+                    Change::SetPorts { ports: [(port, trust.clone())].into() },
+                );
+            }
         }
     }
 
