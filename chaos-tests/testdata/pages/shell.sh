@@ -27,7 +27,6 @@ data_dir = "$data"
 cluster = { listen = "0.0.0.0:7400", advertise = "10.0.0.1$1:7400" }
 admin = { listen = "0.0.0.0:7401" }
 traffic = { drain = "2s", balancer_delay = "0s" }
-nginx = { config = "/etc/nginx/nginx.conf", upstreams = "/etc/nginx/upstreams.conf", pid = "/run/nginx.pid" }
 END
 }
 

@@ -7,7 +7,7 @@ mod envoy;
 mod export;
 mod haproxy;
 mod matrix;
-mod nginx;
+pub(crate) mod nginx;
 mod ownership;
 mod ports;
 pub(crate) mod support;

@@ -114,20 +114,6 @@ fn old_and_current_load_balancers_accept_their_examples_without_warnings() {
 }
 
 #[test]
-fn every_balancer_example_quotes_the_listener_of_the_shipped_app() {
-    let app = fs::read_to_string(deploy_path("load-balancer/web.toml")).unwrap();
-    let listen = app.lines().find(|line| line.starts_with("listen = ")).unwrap();
-    assert!(listen.contains("proxy_protocol") && listen.contains("trusted_proxies"), "{listen}");
-    for name in ["haproxy.cfg", "nginx.conf", "envoy.yaml", "envoy-xds.yaml", "README.md"] {
-        let text = fs::read_to_string(deploy_path(&format!("load-balancer/{name}"))).unwrap();
-        assert!(
-            text.lines().any(|line| line.trim_start_matches("# ") == listen),
-            "{name} has a different `listen` line"
-        );
-    }
-}
-
-#[test]
 fn the_kubernetes_manifests_and_their_node_config_are_valid() {
     let Some(validate) = peers::program("kubernetes-validate") else { return };
     let manifests = deploy_path("kubernetes.yaml");
@@ -144,12 +130,9 @@ fn the_kubernetes_manifests_and_their_node_config_are_valid() {
 }
 
 #[test]
-fn systemd_accepts_the_unit_and_the_drop_in_for_a_local_nginx() {
+fn systemd_accepts_the_unit() {
     let Some(analyze) = peers::program("systemd-analyze") else { return };
     let directory = tempfile::tempdir().unwrap();
-    let drop_in_dir = directory.path().join("flotilla.service.d");
-    fs::create_dir(&drop_in_dir).unwrap();
-    fs::copy(deploy_path("load-balancer/nginx-beside-node.conf"), drop_in_dir.join("nginx.conf")).unwrap();
     // `systemd-analyze verify` also checks that the binary exists.
     let unit = fs::read_to_string(deploy_path("flotilla.service")).unwrap();
     let unit = unit.replace("/usr/bin/flotilla", PROGRAM);

@@ -38,7 +38,7 @@ async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     fleet
 }
 
-const BEHIND: &str = "not ready: the node lacks targets or changes";
+const BEHIND: &str = "not ready: the node cannot follow the log";
 
 /// Uses up all free space on the small file system that holds one test node's data.
 fn fill_disk() {
@@ -68,8 +68,6 @@ async fn assert_disk_failure_reported(fleet: &TestFleet) {
     })
     .await;
     let text = eventually("the node has finished starting", SOON, async || {
-        // Only a node that the same balancer checks can take over.
-        get(fleet.node(0).admin_address(), "/readyz").await?;
         let (_, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await?;
         if text.starts_with(BEHIND) { Ok(text) } else { Err(text) }
     })

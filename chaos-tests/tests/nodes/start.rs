@@ -356,8 +356,6 @@ async fn a_node_is_not_ready_while_a_port_is_closed_that_another_node_serves() {
     let taken = TcpListener::bind(fleet.node(0).port(9000)).unwrap();
     fleet.node_mut(0).start().await;
     eventually("only the other app is ready", SOON, async || {
-        // Only a node that the same balancer checks can take over.
-        get(fleet.node(1).admin_address(), "/readyz?app=web").await?;
         assert_eq!(get(admin, "/readyz?app=web").await?.0, 503);
         for (path, expected) in [("/readyz?app=mail", 200), ("/readyz", 503), ("/readyz?draining=ok", 503)] {
             let (status, text) = get(admin, path).await?;

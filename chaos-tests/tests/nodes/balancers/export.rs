@@ -16,7 +16,7 @@ use flotilla_chaos_tests::{
     spec,
 };
 
-use super::support::{Process, fleet_with_web};
+use super::support::{Process, fleet_with_web, watch_export};
 use crate::PROGRAM;
 
 /// Returns a valid app that shares some of its ports with other apps, and has others alone.
@@ -188,14 +188,6 @@ async fn wait_for_export(file: &Path, copy: &Path, states: [&str; 3]) {
     .await;
 }
 
-fn watch(fleet: &TestFleet, file: &Path, command: &str) -> Process {
-    let addresses: Vec<_> = fleet.nodes().iter().map(|node| node.cluster_address().to_string()).collect();
-    let mut watch = Command::new(PROGRAM);
-    watch.args(["balancer", "export", "json", "--watch", "--exec", command, "--file"]).arg(file);
-    watch.env("FLOTILLA_ADDR", addresses.join(",")).env("FLOTILLA_UNDER_TEST", "1");
-    Process::start(&mut watch, fleet.directory())
-}
-
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_each() {
@@ -203,7 +195,7 @@ async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_e
     let path = |name: &str| -> PathBuf { fleet.directory().join(name) };
     let (file, copy) = (path("services.json"), path("copy.json"));
     let command = format!("cp {} {}", file.display(), copy.display());
-    let _watch = watch(&fleet, &file, &command);
+    let _watch = watch_export(&fleet, &["json"], &file, &command);
     wait_for_export(&file, &copy, ["ready", "ready", "ready"]).await;
 
     fleet

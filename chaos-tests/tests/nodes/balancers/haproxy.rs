@@ -391,13 +391,12 @@ async fn the_proxy_header_is_turned_on_and_off_without_a_failed_request() {
         return;
     }
     let (fleet, origin) = (TestFleet::start(PROGRAM, 3).await, origin::Http::start("web"));
-    let apply = async |mode: &str, trusted: &str| {
-        let listen = format!(
-            r#"{{ port = 8080, protocol = "http", proxy_protocol = "{mode}", trusted_proxies = ["{trusted}"] }}"#
-        );
-        fleet.apply(&spec::app("web", &listen, &[origin.address()], "")).await.assert_exit(0);
+    let apply = async |mode: &str| {
+        let table =
+            format!("[[port]]\nport = 8080\nproxy_protocol = '{mode}'\ntrusted_proxies = ['127.0.0.0/8']");
+        fleet.apply(&table).await.assert_exit(0);
     };
-    apply("off", "127.0.0.0/8").await;
+    fleet.apply(&spec::app("web", "'http:8080'", &[origin.address()], "")).await.assert_exit(0);
     let haproxy = start(&fleet, 0).unwrap();
     // HAProxy follows each change late.
     let (address, options) = (haproxy.runtime.to_string(), format!("source {}", haproxy.runtime.ip()));
@@ -416,18 +415,20 @@ async fn the_proxy_header_is_turned_on_and_off_without_a_failed_request() {
     fleet.cli(add).await.assert_exit(0);
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     let load = Load::http([haproxy.frontend], "/").per_second(200).start();
-    for trusted in ["127.0.0.0/8", "192.0.2.0/24"] {
-        apply("accept", trusted).await;
-        eventually("HAProxy sends the header", SOON, async || {
+
+    let wait_for_senders = async |count: usize| {
+        eventually(&format!("{count} servers send the header"), SOON, async || {
             let servers = haproxy.runtime_command("show servers state tcp_8080").await.unwrap();
             let is_replaced =
-                servers.matches(".proxy ").count() == 3 && servers.matches(" flotilla-n").count() == 3;
+                servers.matches(".proxy ").count() == count && servers.matches(" flotilla-n").count() == 3;
             if is_replaced { Ok(()) } else { Err(servers) }
         })
         .await;
-        Load::http([haproxy.frontend], "/").operations(30).run().await.assert_clean();
-        apply("off", trusted).await;
-    }
+    };
+    apply("accept").await;
+    wait_for_senders(3).await;
+    Load::http([haproxy.frontend], "/").operations(30).run().await.assert_clean();
+    apply("off").await;
+    wait_for_senders(0).await;
     load.stop().await.assert_clean();
-    fleet.node(0).wait_for_log("ignored the PROXY header").await;
 }

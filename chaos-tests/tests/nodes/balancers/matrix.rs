@@ -24,7 +24,7 @@ use crate::PROGRAM;
 
 const SHOP: Route = Route { app: "shop", port: 8080, is_http: true };
 const BLOG: Route = Route { app: "blog", ..SHOP };
-/// Its name sorts last, so a node that starts loads it last.
+/// Asks for one replica. Its name sorts last, so a node that starts loads it last.
 const WIKI: Route = Route { app: "wiki", ..SHOP };
 /// Runs on two nodes.
 const PAIR: Route = Route { app: "pair", port: 8081, is_http: true };
@@ -162,6 +162,7 @@ fn app(origins: &[(&str, origin::Http)], routes: &[Route]) -> String {
     let more = match routes[0] {
         PAIR => "placement = { replicas = 2 }".to_owned(),
         SOLO => "placement = { regions = ['r1'] }".to_owned(),
+        WIKI => "hosts = ['wiki.test']\nplacement = { replicas = 1 }".to_owned(),
         Route { port: 8080, .. } => format!("hosts = ['{name}.test']"),
         _ => String::new(),
     };

@@ -1,104 +1,54 @@
-//! Tests nginx as an external load balancer on the same host as a node, which updates it through an included
-//! configuration file.
+//! Tests nginx as an external load balancer, whose upstreams a watched export keeps current.
 
-use std::process::Command;
+use std::{net::SocketAddr, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
     load::Load,
-    origin, peers,
+    peers,
     poll::eventually,
-    process::{NodeSettings, SOON, TestFleet},
-    spec,
-};
-use nix::sys::signal::Signal;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    process::{SOON, TestFleet},
 };
 
-use super::support::{Process, wait_for_balancer, wait_until_forwarding};
-use crate::PROGRAM;
+use super::support::{Process, fleet_with_web, wait_until_forwarding, watch_export};
+
+/// Starts nginx with `server` in its `stream` block, and the export that reloads it.
+pub(crate) async fn start(fleet: &TestFleet, nginx: &Path, port: u16, server: &str) -> [Process; 2] {
+    let upstreams =
+        fleet.file("upstreams.conf", &format!("upstream tcp_{port} {{ server 127.0.0.1:1 down; }}\n"));
+    let (module, pid) = (peers::nginx_stream_module(), fleet.directory().join("nginx.pid"));
+    let config = format!(
+        "{module}pid {};\nerror_log stderr;\ndaemon off;\nevents {{}}\n\
+         stream {{ include {upstreams}; server {{ proxy_pass tcp_{port}; {server} }} }}\n",
+        pid.display()
+    );
+    let config = fleet.file("nginx.conf", &config);
+    let process = Process::start(Command::new(nginx).args(["-c", &config]), fleet.directory());
+    eventually("nginx runs", SOON, async || std::fs::metadata(&pid)).await;
+    let reload = format!("{} -c {config} -s reload", nginx.display());
+    [watch_export(fleet, &["nginx", "--servers-only"], upstreams.as_ref(), &reload), process]
+}
 
 #[tokio::test]
-async fn nginx_tracks_the_nodes_through_verified_reloads() {
+async fn nginx_tracks_the_nodes_through_a_watched_export() {
     let Some(nginx) = peers::program("nginx") else { return };
-    let mut fleet = TestFleet::empty(PROGRAM);
-    let directory = fleet.directory().to_owned();
-    let path = |name: &str| directory.join(name).display().to_string();
-    let section = format!(
-        "[nginx]\nprogram = \"{}\"\nconfig = \"{}\"\nupstreams = \"{}\"\npid = \"{}\"\n",
-        nginx.display(),
-        path("nginx.conf"),
-        path("upstreams.conf"),
-        path("nginx.pid")
-    );
-    for _ in 0..3 {
-        fleet.add(NodeSettings { extra_config: section.clone(), ..NodeSettings::default() }).await;
-    }
-    fleet.init(0).await;
-    fleet.join(1, 0).await;
-    fleet.join(2, 0).await;
-    fleet.wait_until_settled().await;
-    let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
-
-    let frontend = std::net::SocketAddr::from((fleet.spare_address(9), 8080));
-    let module = peers::nginx_stream_module();
-    fleet.file("upstreams.conf", "upstream tcp_8080 { server 127.0.0.1:1 down; }\n");
-    let config = format!(
-        "{module}pid {};\nerror_log stderr;\ndaemon off;\nworker_processes 1;\nevents {{}}\nstream {{\n    include \
-         {};\n    server {{ listen {frontend}; proxy_pass tcp_8080; proxy_next_upstream on; }}\n}}\n",
-        path("nginx.pid"),
-        path("upstreams.conf")
-    );
-    let file = fleet.file("nginx.conf", &config);
-    let _nginx = Process::start(Command::new(nginx).args(["-c", &file]), fleet.directory());
-    let add = ["balancer", "add", "nginx", "local", "--node", "n2"];
-    fleet.cli(add).await.assert_exit(0);
-    wait_for_balancer(&fleet, "local", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    let (mut fleet, _echo) = fleet_with_web().await;
+    let frontend = SocketAddr::from((fleet.spare_address(9), 8080));
+    let _processes = start(&fleet, &nginx, 8080, &format!("listen {frontend};")).await;
     wait_until_forwarding(frontend).await;
-    Load::tcp([frontend]).operations(300).run().await.assert_clean();
 
-    // A reload would end all UDP sessions, so an upstream that nginx does not use must cause none.
-    let read = |file: &str| std::fs::read_to_string(file).unwrap();
-    let children = format!("/proc/{0}/task/{0}/children", read(&path("nginx.pid")).trim());
-    let before = read(&children);
-    // The second file is written only after a reload for the first has ended.
-    for (name, port) in [("other", 8081), ("third", 8082)] {
-        fleet.apply(&spec::app(name, &port.to_string(), &[echo.address()], "")).await.assert_exit(0);
-        eventually("the upstream is written", SOON, async || {
-            let upstreams = read(&path("upstreams.conf"));
-            upstreams.contains(&format!("upstream tcp_{port} ")).then_some(()).ok_or(upstreams)
+    let (file, address) = (fleet.directory().join("upstreams.conf"), fleet.node(2).port(8080).to_string());
+    let wait_for_n3 = async |is_used: bool| {
+        eventually(&format!("n3 is used: {is_used}"), SOON, async || {
+            let text = std::fs::read_to_string(&file).unwrap();
+            let is_listed = text.lines().any(|line| line.contains(&address) && !line.ends_with("down;"));
+            if is_listed == is_used { Ok(()) } else { Err(text) }
         })
         .await;
-    }
-    let after = read(&children);
-    assert!(after.split_whitespace().all(|worker| before.contains(worker)), "{before} became {after}");
-
-    let mut held = TcpStream::connect(fleet.node(2).port(8080)).await.unwrap();
-    held.write_all(b"whoami\n").await.unwrap();
-    held.read_u8().await.unwrap();
-    fleet.node(2).signal(Signal::SIGTERM);
-    drop(held);
-    fleet.node_mut(2).wait_for_exit().await;
-    wait_for_balancer(&fleet, "local", "in sync", &["n1 ready", "n2 ready", "n3 maint"]).await;
-    let upstreams = std::fs::read_to_string(path("upstreams.conf")).unwrap();
-    assert!(
-        upstreams
-            .lines()
-            .any(|line| line.contains(&fleet.node(2).port(8080).to_string()) && line.ends_with("down;"))
-    );
-    Load::tcp([frontend]).operations(300).run().await.assert_clean();
-
-    // If nginx rejects its main configuration, the previous one stays in effect and the error is reported.
-    fleet.file("nginx.conf", &config.replace("proxy_pass tcp_8080", "proxy_passes tcp_8080"));
+    };
+    let load = Load::tcp([frontend]).per_second(100).start();
+    fleet.node_mut(2).stop().await;
+    wait_for_n3(false).await;
     fleet.node_mut(2).start().await;
-    eventually("the error is reported", SOON, async || {
-        let status = super::support::status(&fleet, "local").await;
-        let problems = status["problems"].to_string();
-        if problems.contains("[emerg]") { Ok(()) } else { Err(problems) }
-    })
-    .await;
-    fleet.file("nginx.conf", &config);
-    wait_for_balancer(&fleet, "local", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    wait_for_n3(true).await;
+    load.stop().await.assert_clean();
 }

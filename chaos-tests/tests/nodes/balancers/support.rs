@@ -62,6 +62,19 @@ impl Drop for Process {
     }
 }
 
+/// Runs `balancer export` with `arguments`, which keeps `file` current and runs `command` after each change.
+pub(crate) fn watch_export(fleet: &TestFleet, arguments: &[&str], file: &Path, command: &str) -> Process {
+    let addresses: Vec<_> = fleet.nodes().iter().map(|node| node.cluster_address().to_string()).collect();
+    let mut watch = Command::new(PROGRAM);
+    watch
+        .args(["balancer", "export"])
+        .args(arguments)
+        .args(["--watch", "--exec", command, "--file"])
+        .arg(file);
+    watch.env("FLOTILLA_ADDR", addresses.join(",")).env("FLOTILLA_UNDER_TEST", "1");
+    Process::start(&mut watch, fleet.directory())
+}
+
 /// Starts three nodes that serve the test app `web` on port 8080.
 pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     let fleet = TestFleet::start(PROGRAM, 3).await;

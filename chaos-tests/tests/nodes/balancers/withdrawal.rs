@@ -78,7 +78,7 @@ async fn a_node_that_missed_a_rollout_keeps_its_version_until_the_new_one_is_rea
 
     wait_for_output(&fleet, "status", "outdated version").await;
     wait_for(current.admin_address(), "/readyz?port=8080", "503").await;
-    wait_for(absent.admin_address(), "/readyz?port=8080", "200 ready, because no other node").await;
+    wait_for(absent.admin_address(), "/readyz?port=8080", "200 ready, because other nodes cannot").await;
     assert_eq!(get(absent.port(8080), "/").await.unwrap().1.trim(), "old");
 
     new.recover();
@@ -254,13 +254,15 @@ async fn checks_of_any_form_are_answered_and_wrong_ones_are_a_warning() {
 #[tokio::test]
 async fn a_change_that_needs_a_new_export_says_so() {
     let (fleet, target) = (TestFleet::start(PROGRAM, 1).await, origin::Http::start("web"));
-    let app = |name: &str, more: &str| {
-        spec::app(name, "'http:8080'", &[target.address()], &format!("hosts = ['{name}.test']\n{more}"))
+    let app = |name: &str, port: u16, more: &str| {
+        let more = format!("hosts = ['{name}.test']\n{more}");
+        spec::app(name, &format!("'http:{port}'"), &[target.address()], &more)
     };
+    fleet.cli(["balancer", "add", "agent-check", "edge", "--port", "7402"]).await.assert_exit(0);
     for (spec, needs_export) in [
-        (app("web", ""), false),
-        (app("blog", ""), false),
-        (app("solo", "placement = { replicas = 1 }"), true),
+        (app("web", 8080, ""), true),
+        (app("solo", 8080, "placement = { replicas = 1 }"), false),
+        (app("solo", 8081, "placement = { replicas = 1 }"), true),
     ] {
         let plan = fleet.cli(["app", "plan", "-f", &fleet.file("app.toml", &spec)]).await;
         for output in [plan, fleet.apply(&spec).await.assert_exit(0)] {
@@ -268,56 +270,40 @@ async fn a_change_that_needs_a_new_export_says_so() {
             assert_eq!(text.contains("flotilla balancer export"), needs_export, "{text}");
         }
     }
-    let backup = fleet.directory().join("backup").display().to_string();
-    fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
-    fleet.apply(&app("solo", "")).await.assert_exit(0);
-    fleet.cli(["cluster", "restore", &backup, "--dry-run"]).await.assert_contains("flotilla balancer export");
-    for command in [["app", "rollback", "solo"].as_slice(), &["app", "scale", "web", "1"]] {
-        fleet.cli(command.to_vec()).await.assert_exit(0).assert_contains("flotilla balancer export");
-    }
-    let delete = fleet.cli(["app", "delete", "solo", "--yes", "--no-wait"]).await;
-    delete.assert_exit(0).assert_contains("flotilla balancer export");
-    fleet.apply(&app("web", "placement = { replicas = 2 }")).await.assert_contains("app scale web --auto");
+    fleet.cli(["app", "scale", "web", "1"]).await.assert_exit(0);
+    fleet
+        .apply(&app("web", 8080, "placement = { replicas = 2 }"))
+        .await
+        .assert_contains("app scale web --auto");
 }
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_checks() {
-    let settings = NodeSettings { balancer_delay: Some(Duration::from_secs(3)), ..NodeSettings::default() };
-    let (fleet, target) = (start(3, settings).await, origin::Http::start("web"));
-    fleet.apply(&web(&[&target], "")).await.assert_exit(0);
-    let node = fleet.node(1);
-    let poll = async |rounds: u64| {
-        let mut ticks = interval(Duration::from_millis(200));
-        for _ in 0..rounds {
-            ticks.tick().await;
-            // Another balancer has the other nodes, for another port.
-            drop(get(fleet.node(2).admin_address(), "/readyz/9090").await);
-            drop(get(node.admin_address(), "/readyz/8080").await);
-        }
+async fn a_drain_without_a_successor_is_a_problem_and_fails_at_its_deadline() {
+    let (fleet, target) = (start(2, NodeSettings::default()).await, origin::Http::start("web"));
+    fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);
+    fleet.apply(&web(&[&target], "placement.replicas = 1")).await.assert_exit(0);
+    let drain = fleet.cli(["node", "drain", "n1", "--deadline", "20s"]);
+    let (drain, ()) = tokio::join!(drain, wait_for_output(&fleet, "status", "the drain of node n1 is stuck"));
+    drain.assert_exit(1).assert_contains("no other node serves `web`");
+    wait_for(fleet.node(0).admin_address(), "/readyz?port=8080", "200 ready\n").await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn without_a_managed_balancer_apps_move_to_an_idle_node_on_command() {
+    let (fleet, target) = (start(2, NodeSettings::default()).await, origin::Http::start("web"));
+    fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);
+    let app = |port: u16| {
+        spec::app(&format!("app{port}"), &port.to_string(), &[target.address()], "placement.replicas = 1")
     };
-    let reason = async || {
-        let nodes = fleet.cli(["node", "list", "-o", "json"]).await.assert_exit(0).json();
-        nodes["items"][1]["drain"].to_string()
+    fleet.apply(&[8080, 8081].map(app).concat()).await.assert_exit(0);
+    fleet.cli(["node", "uncordon", "n2"]).await.assert_exit(0);
+    let moves = async || {
+        fleet.cli(["cluster", "rebalance", "-o", "json"]).await.assert_exit(0).json()["moves"].take()
     };
-    let is_held = async || {
-        let reason = reason().await;
-        assert!(reason.contains("lame duck"), "{reason}");
-        reason.contains("no balancer checks or uses another node").then_some(()).ok_or(reason)
-    };
-    let steps = async {
-        fleet.cli(["node", "drain", "n2", "--deadline", "1s", "--no-wait"]).await.assert_exit(0);
-        eventually("the drain is held", SOON, is_held).await;
-        let directory = node.data_dir().display().to_string();
-        fleet.cli_at(1, ["node", "upgrade", "--data-dir", &directory]).await.assert_exit(0);
-        fleet.wait_until_settled().await;
-        assert!(!reason().await.contains("only just started"));
-        eventually("the drain is still held", SOON, is_held).await;
-        fleet.cli(["node", "drain", "n2", "--force"]).await.assert_exit(0);
-    };
-    // Enough checks to count as a balancer.
-    poll(20).await;
-    tokio::select! { () = poll(u64::MAX) => {}, () = steps => {} }
+    assert_eq!(moves().await[0]["node"], "n2");
+    assert_eq!(moves().await, serde_json::json!([]));
 }
 
 #[tokio::test]

@@ -8,14 +8,17 @@ use std::{
 
 use flotilla_chaos_tests::{
     origin, peers,
-    process::{NodeSettings, SOON, TestFleet},
+    process::{SOON, TestFleet},
 };
 
 use super::{
     acme_server::{AcmeServer, HTTP_PORT, TLS_PORT},
     orders::wait_for_https,
 };
-use crate::{PROGRAM, balancers::support::Process};
+use crate::{
+    PROGRAM,
+    balancers::{nginx, support::Process},
+};
 
 pub(super) fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
@@ -92,28 +95,11 @@ async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_managed_nginx_forwards_the_first_tls_challenge() {
-    let Some(nginx) = peers::program("nginx") else { return };
-    let mut fleet = TestFleet::empty(PROGRAM);
-    let upstreams =
-        fleet.file("upstreams.conf", &format!("upstream tcp_{TLS_PORT} {{ server 127.0.0.1:1 down; }}\n"));
-    let pid = fleet.directory().join("nginx.pid").display().to_string();
-    let module = peers::nginx_stream_module();
-    let config = format!(
-        "{module}pid {pid};\nerror_log stderr;\ndaemon off;\nevents {{}}\nstream {{\n include {upstreams};\n \
-         server {{ listen {}:{TLS_PORT}; proxy_pass tcp_{TLS_PORT}; proxy_protocol on; }}\n}}\n",
-        balancer_ip(&fleet)
-    );
-    let config = fleet.file("nginx.conf", &config);
-    let extra_config = format!(
-        "[nginx]\nprogram = \"{}\"\nconfig = \"{config}\"\nupstreams = \"{upstreams}\"\npid = \"{pid}\"\n",
-        nginx.display()
-    );
-    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
-    fleet.init(0).await;
-    fleet.wait_until_settled().await;
-    let _nginx = Process::start(Command::new(nginx).args(["-c", &config]), fleet.directory());
-    fleet.cli(["balancer", "add", "nginx", "local", "--node", "n1"]).await.assert_exit(0);
+async fn an_nginx_with_a_watched_export_forwards_the_first_tls_challenge() {
+    let Some(program) = peers::program("nginx") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let server = format!("listen {}:{TLS_PORT}; proxy_protocol on;", balancer_ip(&fleet));
+    let _processes = nginx::start(&fleet, &program, TLS_PORT, &server).await;
     check_first_certificate(&fleet, &[TLS_PORT]).await;
 }
 

@@ -98,6 +98,10 @@ impl Site {
             .await;
         if site.previous.is_some() {
             sh(&format!("sed -i '/{NEEDS_THIS_RELEASE}/d' {WORK}/apps/*.toml")).await;
+            // That release has no `[[port]]` table.
+            let trust = r#"proxy_protocol = "accept", trusted_proxies = ["10.0.0.4/30"]"#;
+            sh(&format!("cd {WORK}/apps; rm ports.toml; sed -Ei 's#port = (80|443), #&{trust}, #' *.toml"))
+                .await;
         }
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];

@@ -44,9 +44,9 @@ pub(super) fn prepare(version: &str) -> TestFleet {
     fleet
 }
 
-/// Stops all nodes and starts them again.
+/// Stops all nodes and starts them again. The first stops last, because it would hand over an app that only it has.
 pub(super) async fn restart(fleet: &mut TestFleet) {
-    for node in 0..3 {
+    for node in (0..3).rev() {
         fleet.node_mut(node).stop().await;
     }
     for node in 0..3 {

@@ -67,7 +67,7 @@ async fn a_resume_waits_until_the_restarted_target_has_passed_its_health_checks(
         .await;
         let ready = get(fleet.node(0).admin_address(), "/readyz?app=web").await.unwrap();
         assert_eq!(ready.0, 200, "load balancers must keep sending clients: {ready:?}");
-        assert!(ready.1.contains("no other node is known to do better"), "{ready:?}");
+        assert!(ready.1.contains("other nodes cannot take its clients"), "{ready:?}");
         let target = Http::start_at("after", address).unwrap();
         run(&fleet, 0, "app resume web").await.assert_exit(0);
         target

@@ -583,3 +583,34 @@ fn a_pool_whose_addresses_all_lack_a_weight_is_a_problem() {
         );
     }
 }
+
+#[test]
+fn each_node_shows_the_ports_on_which_it_is_not_simply_serving() {
+    let ports = |down: &[NodeId]| {
+        let mut scenario = Scenario::new().edit_reports(down, |report| report.can_respond = false);
+        for node in down {
+            scenario.node(*node).rotation.impaired.down.insert(app("a"));
+        }
+        let nodes = scenario.evaluate(Some(&scenario.observed)).nodes;
+        assert_eq!(nodes[2].state == "degraded", nodes[2].ports.iter().any(|one| !one.ready));
+        Vec::from_iter(
+            nodes[2].ports.iter().map(|one| format!("{:?} {} {}", one.ports, one.ready, one.reason)),
+        )
+    };
+    assert!(ports(&[]).is_empty());
+    assert_eq!(ports(&NODES[2..]), [r#"["80"] false no usable target"#]);
+    assert_eq!(ports(&NODES), [r#"["80"] true no usable target on any node"#]);
+}
+
+#[test]
+fn a_move_that_waits_for_a_minute_is_a_problem() {
+    let mut scenario = Scenario::new();
+    let generation = scenario.log.fleet.apps[&app("a")].wanted;
+    scenario.waiting = vec![WaitStatus::new(app("a"), generation, NODES[2], WaitReason::AwaitingReplacement)];
+    let kinds = |scenario: &Scenario| {
+        Vec::from_iter(scenario.evaluate(Some(&scenario.observed)).problems.into_iter().map(|one| one.kind))
+    };
+    assert!(kinds(&scenario).is_empty());
+    scenario.log.advance_time(app_problems::STUCK_AFTER);
+    assert_eq!(kinds(&scenario), ["move_stuck"]);
+}

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
     App,
-    model::{AccessSettings, Action, PortSettings, Protocol, RespondConfig, RouteSettings, TlsSettings},
+    model::{AccessSettings, PortSettings, Protocol, RouteSettings, TlsSettings},
 };
 use flotilla_spec::{Access, ProxyMode, SendProxy, TlsVersion};
 use rustls::{ProtocolVersion, SupportedProtocolVersion};
@@ -373,36 +373,37 @@ async fn a_late_optional_proxy_header_is_not_read_as_a_request() {
 }
 
 #[tokio::test]
-async fn a_proxy_header_from_an_untrusted_peer_is_not_parsed() {
-    let origin = raw_echo_origin().await;
-    let proxy = proxy();
-    for (mode, want) in [(ProxyMode::Accept, Some("PROXY UNKNOWN\r\nhi")), (ProxyMode::Require, None)] {
-        let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-        enable_proxy_protocol(&mut app, mode);
-        app.app = format!("{mode:?}").into();
-        app.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
-        serve(&proxy, &app).await;
-        let got = exchange(listen, b"PROXY UNKNOWN\r\nhi!").await.ok();
-        assert_eq!(got.as_deref(), want, "{mode:?}");
+async fn a_proxy_header_from_an_untrusted_peer_closes_the_connection() {
+    let (origin, proxy) = (raw_echo_origin().await, proxy());
+    for protocol in [Protocol::Tcp, Protocol::Http] {
+        for mode in [ProxyMode::Accept, ProxyMode::Require] {
+            let (mut app, listen) = app(protocol, &[origin.address]);
+            enable_proxy_protocol(&mut app, mode);
+            app.app = format!("{protocol:?}{mode:?}").into();
+            app.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+            serve(&proxy, &app).await;
+            let sent = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\nGET /! HTTP/1.0\r\nHost: a\r\n\r\n";
+            assert_eq!(exchange(listen, sent).await.unwrap_or_default(), "", "{protocol:?} {mode:?}");
+            if (protocol, mode) == (Protocol::Tcp, ProxyMode::Accept) {
+                assert_eq!(exchange(listen, b"PROX!").await.unwrap(), "PROX");
+            }
+        }
     }
 }
 
 #[tokio::test]
-async fn an_http_port_skips_the_proxy_header_of_an_untrusted_peer() {
-    let (origin, proxy) = (raw_echo_origin().await, proxy());
-    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+async fn a_proxy_header_after_the_server_has_spoken_closes_the_connection() {
+    let origin = Origin::echo().await;
+    let proxy = proxy_with(|config| config.proxy_header_timeout = Duration::from_millis(50));
+    let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
     enable_proxy_protocol(&mut app, ProxyMode::Accept);
-    app.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
-    app.access.spec.deny = vec!["192.0.2.1/32".parse().unwrap()];
-    let pong = RespondConfig { status: 200, headers: Vec::new(), body: "pong".to_owned() };
-    app.routes = vec![RouteSettings {
-        action: Action::Respond(pong),
-        ..RouteSettings::hosts("all", ["a"], "default")
-    }];
+    // The target echoes this header, which tells the client that the session has begun.
+    app.pools.get_mut("default").unwrap().upstream.send_proxy = SendProxy::V1;
     serve(&proxy, &app).await;
-    let mut stream = connect(listen).await;
-    send(&mut stream, "PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\nGET / HTTP/1.0\r\nHost: a\r\n\r\n").await;
-    assert!(read_to_end(&mut stream).await.unwrap().ends_with(b"pong"));
+    let mut client = connect(listen).await;
+    while client.read_u8().await.unwrap() != b'\n' {}
+    send(&mut client, "PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n").await;
+    assert_eq!(read_to_end(&mut client).await.unwrap_or_default(), b"");
 }
 
 #[tokio::test]
@@ -517,10 +518,12 @@ async fn a_client_that_offers_a_post_quantum_key_exchange_gets_it() {
 }
 
 #[tokio::test]
-async fn a_listener_can_take_the_client_only_from_the_proxy_header_or_the_last_hop() {
+async fn a_proxy_header_names_the_client_unless_request_headers_are_trusted_too() {
     let origin = Origin::mirror().await;
     for (setting, client, chain) in [
-        ("", Some("192.0.2.1"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
+        ("", Some("192.0.2.7"), "192.0.2.7"),
+        ("forwarding_proxies = ['192.0.2.7']", Some("192.0.2.2"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
+        ("forwarding_proxies = ['192.0.2.0/24']", Some("192.0.2.1"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
         ("client_ip_header = 'x-forwarded-for'", Some("192.0.2.2"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
         ("client_ip_header = 'proxy_protocol'", Some("192.0.2.7"), "192.0.2.7"),
     ] {

@@ -521,9 +521,16 @@ async fn the_newest_generation_has_the_settings_of_the_port_whichever_rollouts_f
         }
         for (host, _) in apps {
             let mut client = connect(listen).await;
-            send(&mut client, "PROXY TCP4 192.0.2.7 192.0.2.1 5 80\r\n").await;
-            let expected = if failed == 0b111 { 200 } else { 403 };
-            assert_eq!(get_host(&mut client, host).await.0, expected, "{host}, failed: {failed:b}");
+            let request =
+                format!("PROXY TCP4 192.0.2.7 192.0.2.1 5 80\r\nGET / HTTP/1.0\r\nhost: {host}\r\n\r\n");
+            send(&mut client, request).await;
+            let mut response = String::new();
+            let _end = client.read_to_string(&mut response).await;
+            assert_eq!(
+                response.split(' ').nth(1),
+                (failed == 0b111).then_some("200"),
+                "{host}, failed: {failed:b}"
+            );
         }
     }
 }

@@ -199,7 +199,6 @@ fn a_setting_that_cannot_work_is_refused() {
         ("cache.key.template = '{cookie.logged_in_*}'", "it has braces"),
         ("retry.on = [503]", "no effect with one attempt"),
         ("retry.on = [503]\nroute = [{ retry.attempts = 2 }]", ""),
-        ("route = [{ match.scheme = 'https' }]", "no request has its `scheme`"),
         (&format!("{user}\n{}", limit("X-User")), "before authentication sets"),
         (
             &format!("{user}\nbalance = {{ policy = 'maglev', hash_on = 'header:x-user' }}"),
@@ -223,6 +222,8 @@ fn a_setting_that_cannot_work_is_refused() {
     ] {
         check("'http:80'", more, expected);
     }
+    // On a fixed port, only the fleet knows whether a trusted proxy may report the scheme.
+    check("'http:0'", "route = [{ match.scheme = 'https' }]", "no request has its `scheme`");
     check("'https:443'", "tls.client_auth = 'require'", "`client_auth` has no effect");
     check("{ port = 443, tls.client_auth = 'require' }", "", "`client_auth` has no effect");
 }

@@ -7,6 +7,8 @@ use flotilla_spec::{AppName, Autoscale, Replicas};
 
 use super::arbitrary::{history_of, name, spec};
 
+mod port_trust;
+
 /// A test fixture: the cluster state, and the log index of the last command applied to it.
 struct Scenario {
     fleet: Fleet,

@@ -250,7 +250,13 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
         |(apps, interval, kind)| Balancer {
             apps,
             min_interval: Duration::from_millis(interval),
-            ..Balancer::new(kind)
+            labels: interval
+                .is_multiple_of(5)
+                .then(|| ("net".to_owned(), String::new()))
+                .into_iter()
+                .collect(),
+            hides_clients: interval.is_multiple_of(7),
+            kind,
         },
     )
 }
@@ -289,7 +295,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     let steps = vec((arbitrary_node(), arbitrary_step()), 0..4);
     let about =
         (arbitrary_app(), arbitrary_generation(), arbitrary_node(), ".{0,5}", arbitrary_desired(), steps);
-    (0..20_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
+    (0..21_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
         0 => Transition::Advance { app, generation, steps, why: reason },
         1 => Transition::Complete { app, generation },
         2 | 11 | 12 => Transition::RollBack { app, generation, reason },
@@ -303,6 +309,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
         16 => Transition::AwaitPromotion { app, generation },
         17 => Transition::Adopt { app, generation, reason },
         18 => Transition::Replace { app, generation },
+        20 => Transition::FailDrain { node, why: reason },
         19 => {
             let chosen = flotilla_raft_store::ChosenTarget { target: "db:1".to_owned(), address: reason };
             Transition::ChooseTarget { app, pool: "default".to_owned(), chosen }
@@ -375,6 +382,9 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
             Change::AmendApp { app: spec.name.clone(), if_version, specs: vec![(GenerationId(generation), spec)] }
         }),
         1 => Just(Change::Finalize),
+        1 => (8000..8004_u16, vec(Just("10.0.0.9/32".parse().unwrap()), 0..2)).prop_map(|(port, trusted_proxies)| {
+            Change::SetPorts { ports: [(port, flotilla_spec::PortTrust { trusted_proxies, ..Default::default() })].into() }
+        }),
         1 => vec(restore, 0..2).prop_map(|apps| Change::RestoreApps { apps }),
         1 => arbitrary_spec().prop_map(|spec| {
             Change::Restore(RestoreChange::PrependVersion { entry: history_of(&spec, 1).remove(0) })

@@ -35,6 +35,11 @@ fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
         names.extend(missing(&one.apps, Some(&other.apps)));
         names.extend(missing(&one.generations, Some(&other.generations)).map(|(app, _)| app));
         names.extend(missing(&one.rollouts, Some(&other.rollouts)).map(|(app, _)| app));
+        for (port, _) in
+            one.port_tables.iter().filter(|(port, table)| other.port_tables.get(port) != Some(table))
+        {
+            names.extend(after.owners_of(*port).map(|(_, app)| &app.spec.name));
+        }
         for (node, of_node) in &one.assignments {
             names.extend(missing(of_node, other.assignments.get(node)).map(|(app, _)| app));
         }
@@ -144,7 +149,9 @@ proptest! {
         new in vec(arbitrary_intent(), 1..60),
     ) {
         let command = |fleet: &Fleet, change| Command { request: None, time: fleet.time, change };
-        let in_previous_release = |intent: &&Intent| !matches!(intent.change, Change::SyncApps { .. } | Change::AmendApp { .. });
+        let in_previous_release = |intent: &&Intent| {
+            !matches!(intent.change, Change::SyncApps { .. } | Change::AmendApp { .. } | Change::SetPorts { .. })
+        };
         let mut first = build_fleet(&Vec::from_iter(old.iter().filter(in_previous_release).cloned()));
         for (node, member) in first.members.clone() {
             let member = Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..Member::clone(&member) };
@@ -165,8 +172,8 @@ proptest! {
                 let _result = step(&mut first, &mut second, index, &entry)?;
             }
             prop_assert_eq!(&codec::decode_fleet(&codec::encode_fleet(&first)).unwrap(), &first);
-            let is_apply = proposed.change.applied_apps().is_some() || matches!(proposed.change, Change::AmendApp { .. });
-            let has_applied = is_apply && first.finalized().apps != before.finalized().apps;
+            let is_apply = proposed.change.applied_apps().is_some() || matches!(proposed.change, Change::AmendApp { .. } | Change::SetPorts { .. });
+            let has_applied = is_apply && first.finalized().apps != before.finalized().apps || first.port_tables != before.port_tables;
             let may_finalize = before.outdated_members().is_empty() && (has_applied || proposed.change == Change::Finalize);
             prop_assert_eq!(first.is_finalized(), before.is_finalized() || may_finalize, "after {:?}", proposed);
             prop_assert!(first.is_finalized() || first.apps.values().all(|app| app.sync.is_none()));

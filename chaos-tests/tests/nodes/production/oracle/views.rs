@@ -72,7 +72,7 @@ fn has_missed_overlap(nodes: &[Machine], health: &Value) -> bool {
 async fn node_behind_the_log(nodes: &[Machine]) -> Option<IpAddr> {
     let node = nodes.iter().find(|node| node.state == State::BadDisk)?;
     let (_, reason) = node.get("/readyz?app=www").await.ok()?;
-    reason.contains("changes that other nodes have").then_some(node.address.into())
+    reason.contains("cannot follow the log").then_some(node.address.into())
 }
 
 async fn json(arguments: &str) -> Result<Value> {

@@ -134,13 +134,9 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
             false,
         ),
         (
-            "PROXY headers for one",
-            with(
-                with(http(&["a.test"]), "proxy_protocol", json!("accept")),
-                "trusted_proxies",
-                json!(["10.0.0.0/8"]),
-            ),
-            http(&["b.test"]),
+            "other trusted proxies",
+            with(http(&["a.test"]), "trusted_proxies", json!(["10.0.0.0/8"])),
+            with(http(&["b.test"]), "trusted_proxies", json!(["10.0.0.9"])),
             true,
         ),
     ] {
