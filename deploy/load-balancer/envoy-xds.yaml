@@ -1,9 +1,8 @@
 # Like envoy.yaml, but the fleet publishes the nodes, after `flotilla balancer add envoy mesh --port 7403`. Copy the
 # listener and the cluster `tcp_8080` for each port. Check after changes: `envoy --mode validate -c envoy-xds.yaml`
 #
-# The cluster's transport_socket passes the client address in a PROXY header. The app must accept it (web.toml):
-# listen = [{ port = 8080, protocol = "http", proxy_protocol = "accept", trusted_proxies = ["10.0.0.9"] }]
-# An app without proxy_protocol would parse the header as a request: remove the transport_socket for such an app.
+# The cluster's transport_socket passes the client address in a PROXY header. The port must accept it (web.toml).
+# A port without proxy_protocol would parse the header as a request: remove the transport_socket for such a port.
 node: { id: edge-1, cluster: edge }
 
 admin:

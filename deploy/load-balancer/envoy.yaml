@@ -2,9 +2,8 @@
 # whatever apps listen there; copy the listener and the cluster for each port. The nodes need `[admin] listen` on their
 # own address. Check after changes: `envoy --mode validate -c envoy.yaml`
 #
-# The cluster's transport_socket passes the client address in a PROXY header. The app must accept it (web.toml):
-# listen = [{ port = 8080, protocol = "http", proxy_protocol = "accept", trusted_proxies = ["10.0.0.9"] }]
-# An app without proxy_protocol would parse the header as a request: remove the transport_socket for such an app.
+# The cluster's transport_socket passes the client address in a PROXY header. The port must accept it (web.toml).
+# A port without proxy_protocol would parse the header as a request: remove the transport_socket for such a port.
 admin:
   address: { socket_address: { address: 127.0.0.1, port_value: 9901 } }
 
