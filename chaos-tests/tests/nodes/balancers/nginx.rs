@@ -13,8 +13,8 @@ use super::support::{Process, fleet_with_web, wait_until_forwarding, watch_expor
 
 /// Starts nginx with `server` in its `stream` block, and the export that reloads it.
 pub(crate) async fn start(fleet: &TestFleet, nginx: &Path, port: u16, server: &str) -> [Process; 2] {
-    let upstreams =
-        fleet.file("upstreams.conf", &format!("upstream tcp_{port} {{ server 127.0.0.1:1 down; }}\n"));
+    let placeholder = format!("upstream tcp_{port} {{ server 127.0.0.1:1 down; }}\n");
+    let upstreams = fleet.file("upstreams.conf", &placeholder);
     let (module, pid) = (peers::nginx_stream_module(), fleet.directory().join("nginx.pid"));
     let config = format!(
         "{module}pid {};\nerror_log stderr;\ndaemon off;\nevents {{}}\n\
@@ -22,10 +22,16 @@ pub(crate) async fn start(fleet: &TestFleet, nginx: &Path, port: u16, server: &s
         pid.display()
     );
     let config = fleet.file("nginx.conf", &config);
+    let reload = format!("{} -c {config} -s reload", nginx.display());
+    let watch = watch_export(fleet, &["nginx", "--servers-only"], upstreams.as_ref(), &reload);
+    // A worker that had started with the placeholder would still reject some clients after the reload.
+    eventually("the file is exported", SOON, async || {
+        (std::fs::read_to_string(&upstreams).unwrap() != placeholder).then_some(()).ok_or("not yet")
+    })
+    .await;
     let process = Process::start(Command::new(nginx).args(["-c", &config]), fleet.directory());
     eventually("nginx runs", SOON, async || std::fs::metadata(&pid)).await;
-    let reload = format!("{} -c {config} -s reload", nginx.display());
-    [watch_export(fleet, &["nginx", "--servers-only"], upstreams.as_ref(), &reload), process]
+    [watch, process]
 }
 
 #[tokio::test]
