@@ -175,11 +175,7 @@ impl Deployment {
             match node.get("/readyz").await? {
                 (status, _) if status == 200 => Ok(()),
                 // It has started, and is behind the log.
-                (_, reason)
-                    if state == State::BadDisk && reason.contains("changes that other nodes have") =>
-                {
-                    Ok(())
-                }
+                (_, reason) if state == State::BadDisk && reason.contains("cannot follow the log") => Ok(()),
                 (_, reason) => Err(reason),
             }
         })

@@ -1,7 +1,7 @@
 //! Decides whether a node should get new sessions on a port. Performs no I/O.
 //!
 //! A node evaluates this for its own checks, and the leader for the balancers that it manages, both from the fleet and
-//! the node's report. The leader's `advice` adds one bit to two of the states: see [`Health::advised`].
+//! the node's report. The leader's `advice` adds one bit to two of the states: see `Health::advised`.
 
 use std::collections::BTreeSet;
 

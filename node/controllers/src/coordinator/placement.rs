@@ -1,6 +1,6 @@
 //! Chooses the nodes that run an app. Performs no I/O: it takes the cluster state and returns nodes.
 //!
-//! A load balancer sends a node the clients of every app on a port. So apps that share ports are placed as one [`Unit`],
+//! A load balancer sends a node the clients of every app on a port. So apps that share ports are placed as one `Unit`,
 //! on as many nodes as the most demanding of them needs in each group (see `balancer::groups`).
 //!
 //! Stability takes priority over balance. A node keeps a unit as long as the node stays eligible, even during a
