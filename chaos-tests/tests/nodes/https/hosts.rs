@@ -114,7 +114,7 @@ async fn apps_that_share_a_port_must_change_its_settings_together() {
         .await
         .assert_exit(1)
         .assert_contains("app `c`")
-        .assert_contains("give them the same settings");
+        .assert_contains("declare them once, in a `[[port]]` table");
     fleet.apply(&(app("a", after) + &app("b", after) + &app("c", after))).await.assert_exit(0);
     fleet.apply(&app("d", before)).await.assert_exit(1).assert_contains("give them the same settings");
     fleet.apply(&app("d", after)).await.assert_exit(0);
