@@ -65,9 +65,12 @@ async fn a_resume_waits_until_the_restarted_target_has_passed_its_health_checks(
             if target["state"] == "down" { Ok(()) } else { Err(target) }
         })
         .await;
-        let ready = get(fleet.node(0).admin_address(), "/readyz?app=web").await.unwrap();
-        assert_eq!(ready.0, 200, "load balancers must keep sending clients: {ready:?}");
-        assert!(ready.1.contains("other nodes cannot take its clients"), "{ready:?}");
+        eventually("the port has been down for a round of checks", SOON, async || {
+            let (status, reason) = get(fleet.node(0).admin_address(), "/readyz?app=web").await.unwrap();
+            assert_eq!(status, 200, "load balancers must keep sending clients: {reason}");
+            reason.contains("other nodes cannot take its clients").then_some(()).ok_or(reason)
+        })
+        .await;
         let target = Http::start_at("after", address).unwrap();
         run(&fleet, 0, "app resume web").await.assert_exit(0);
         target
