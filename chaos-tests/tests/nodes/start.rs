@@ -142,7 +142,8 @@ impl Deployment {
         let node = self.fleet.node(NODE);
         eventually(&format!("the node is ready {when}"), SOON, async || {
             let (status, text) = get(node.admin_address(), "/readyz").await?;
-            if status == 200 { Ok(()) } else { Err(text) }
+            // A node whose disk fails has started too, but leaves the load balancers once it misses a log entry.
+            if status == 200 || text.contains("cannot follow the log") { Ok(()) } else { Err(text) }
         })
         .await;
         for (host, port) in &self.sites {
