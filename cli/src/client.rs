@@ -96,7 +96,7 @@ pub(crate) struct Client {
     client_id: String,
     sequence: AtomicU64,
     has_changed: AtomicBool,
-    /// How long a read-only API request waits for a slow TLS handshake with a node.
+    /// How long a read may take on all nodes together.
     timeout: Duration,
     /// Where a write names its cluster.
     output: Option<Output>,
@@ -181,8 +181,7 @@ impl Client {
         }
     }
 
-    /// Sets how long a read-only API request waits for a slow TLS handshake with a node. Write requests have their own
-    /// timeout.
+    /// Sets how long a read may take. Writes have their own timeout.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -267,7 +266,10 @@ impl Client {
     }
 
     async fn read_erased(&self, call: &ErasedCall<'_>) -> Result<(), Failure> {
-        match self.try_each_node(ATTEMPT_TIMEOUT, Instant::now() + self.timeout, call).await? {
+        // A read is not repeated, so each node gets its share of `--timeout`.
+        let nodes = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX).max(1);
+        let limit = ATTEMPT_TIMEOUT.max(self.timeout / nodes);
+        match self.try_each_node(limit, Instant::now() + self.timeout, call).await? {
             Ok(()) => Ok(()),
             Err(errors) => Err(unavailable_failure(&errors).await),
         }

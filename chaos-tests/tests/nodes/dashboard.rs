@@ -263,7 +263,7 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
         file
     });
     let file = fleet.file("many.toml", &file);
-    fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
+    fleet.cli(["app", "apply", "--no-wait", "--timeout", "3m", "-f", &file]).await.assert_exit(0);
     browser.set_viewport(390, 844, "light").await;
     open_signed_in(&mut browser, &fleet, 0, "").await;
     browser.wait_for_text("#apps", "All 1000 apps").await;
