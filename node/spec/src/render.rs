@@ -48,7 +48,7 @@ pub fn file_to_json(apps: &[AppSpec]) -> String {
 
 /// Renders apps, followed by the `[[port]]` tables that [`crate::Port::to_json`] has returned.
 pub fn file_with_ports(apps: &[AppSpec], ports: &[u8], format: Format) -> String {
-    let tables = (!ports.is_empty()).then(|| Node::from_json(ports));
+    let tables = (!matches!(ports, b"" | b"[]")).then(|| Node::from_json(ports));
     match (format, tables) {
         (Format::Toml, None) => file_to_toml(apps),
         (Format::Yaml, None) => file_to_yaml(apps),

@@ -55,7 +55,7 @@ impl Port {
         }
     }
 
-    /// Returns a list with one table for each port; no bytes if there is none.
+    /// Returns a list with one table for each port.
     pub fn to_json(ports: &PortTrusts) -> Vec<u8> {
         let table = |(port, PortTrust { proxy_protocol, trusted_proxies, forwarding_proxies })| Self {
             port: vec![port],
@@ -64,7 +64,7 @@ impl Port {
             forwarding_proxies,
         };
         let tables = Vec::from_iter(ports.clone().into_iter().map(table));
-        serde_json::to_vec(&tables).ok().filter(|_| !ports.is_empty()).unwrap_or_default()
+        serde_json::to_vec(&tables).unwrap_or_default()
     }
 }
 

@@ -236,11 +236,8 @@ impl fleet_server::Fleet for Service {
                 let app = v1::App { is_out_of_scope, ..convert::app_to_pb(&fleet, app, observed.as_ref())? };
                 Some(convert::with_health(app, &fleet, current.as_ref(), suspension, &expired))
             });
-        let ports = if visibility.team().is_none() {
-            flotilla_spec::Port::to_json(&fleet.port_settings())
-        } else {
-            Vec::new()
-        };
+        let ports = if visibility.team().is_none() { fleet.port_settings() } else { Default::default() };
+        let ports = flotilla_spec::Port::to_json(&ports);
         Ok(Response::new(v1::ListAppsReply { apps: apps.collect(), index: fleet.index, ports }))
     }
 

@@ -19,10 +19,11 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// The full names of the gRPC API's protobuf `bytes` fields that contain JSON.
-const JSON_FIELDS: [&str; 7] = [
+const JSON_FIELDS: [&str; 8] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",
     "flotilla.v1.HistoryEntry.spec",
+    "flotilla.v1.ListAppsReply.ports",
     "flotilla.v1.NameIssuerRequest.settings",
     "flotilla.v1.PlanAppsRequest.acme",
     "flotilla.v1.PlanAppsRequest.ports",

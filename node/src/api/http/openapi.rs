@@ -213,6 +213,9 @@ impl DocumentBuilder {
             }
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
+            Kind::Bytes if is_json_field(field) && field.name() == "ports" => {
+                json!({ "type": "array", "items": { "type": "object" } })
+            }
             Kind::Bytes if is_json_field(field) => json!({ "type": "object" }),
             Kind::Bytes => json!({ "type": "string", "contentEncoding": "base64" }),
             Kind::Uint32 | Kind::Fixed32 | Kind::Uint64 | Kind::Fixed64 => {
