@@ -113,6 +113,7 @@ pub(crate) fn balancer(balancer: &Balancer) -> Value {
         }
         Some(Kind::Envoy(envoy)) => ("envoy", json!({ "port": envoy.port, "admin": envoy.admin })),
         Some(Kind::Nginx(nginx)) => ("nginx", json!({ "node": nginx.node })),
+        Some(Kind::Exported(file)) => ("exported", json!({ "udp": file.udp, "watched": file.watched })),
         None => ("unknown", Value::Null),
     };
     object["labels"] = json!(balancer.labels);

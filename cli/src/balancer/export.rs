@@ -7,11 +7,16 @@ use std::{
 };
 
 use clap::ValueEnum;
-use flotilla_api::v1::{ExportRequest, export_request};
+use flotilla_api::v1::{
+    Balancer, ExportRequest, PutBalancerRequest,
+    balancer::{Exported, Kind},
+    export_request,
+};
 use tokio::{process::Command, time::sleep};
 
+use super::list::fetch_balancer;
 use crate::{
-    client::fleet,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
 };
@@ -27,8 +32,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// command after each change.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla balancer export haproxy > haproxy.cfg
-  flotilla balancer export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -t && nginx -s reload'
+  flotilla balancer export haproxy --register edge > haproxy.cfg
+  flotilla balancer export nginx --register front --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -t && nginx -s reload'
   flotilla balancer export prometheus-sd --file nodes.json")]
 pub(crate) struct Args {
     /// Configuration format
@@ -38,6 +43,9 @@ pub(crate) struct Args {
     apps: Vec<String>,
     #[command(flatten)]
     front: super::FrontArgs,
+    /// Record the load balancer under this name, so that the fleet refuses changes that would not work behind it
+    #[arg(long, value_name = "NAME")]
+    register: Option<String>,
     /// Print only the backends, upstreams or load assignments
     #[arg(long)]
     servers_only: bool,
@@ -83,6 +91,9 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         hide_clients: args.front.hide_clients,
     };
     let client = globals.client();
+    if let Some(name) = &args.register {
+        register(&client, name, &request, globals).await?;
+    }
     if !args.watch {
         let mut stream = client.read(async |channel| fleet(channel).export(request.clone()).await).await?;
         if let Some(export) = stream.message().await? {
@@ -131,6 +142,40 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             Some(_) | None => sleep(RECONNECT_DELAY).await,
         }
     }
+}
+
+async fn register(
+    client: &Client,
+    name: &str,
+    export: &ExportRequest,
+    globals: &GlobalArgs,
+) -> Result<(), Failure> {
+    use export_request::Format;
+    let udp = match export.format() {
+        Format::Haproxy => false,
+        Format::Nginx | Format::Envoy => true,
+        Format::Unspecified | Format::Json | Format::PrometheusSd => {
+            return Err(Failure::usage("--register needs the format haproxy, nginx or envoy"));
+        }
+    };
+    let existing = fetch_balancer(client, name).await.ok().and_then(|status| status.balancer?.kind);
+    if existing.is_some_and(|kind| !matches!(kind, Kind::Exported(_))) {
+        return Err(Failure::new(Exit::Failed, format!("balancer `{name}` exists, and runs no export"))
+            .code("E0321")
+            .help(format!("use a different name, or run `flotilla balancer remove {name}`")));
+    }
+    let balancer = Balancer {
+        name: name.to_owned(),
+        apps: export.apps.clone(),
+        min_interval_ms: 0,
+        kind: Some(Kind::Exported(Exported { udp, watched: export.watch })),
+        labels: export.labels.clone(),
+        hide_clients: export.hide_clients,
+    };
+    let request =
+        PutBalancerRequest { request: Some(client.request_id()), balancer: Some(balancer), replace: true };
+    let put = async |channel| fleet(channel).put_balancer(request.clone()).await;
+    client.write(globals.request_timeout(), put).await.map(drop)
 }
 
 async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(), Failure> {

@@ -65,6 +65,7 @@ pub(super) fn format_kind(kind: Option<&Kind>) -> String {
         Some(Kind::Nginx(nginx)) => format!("nginx at {}", nginx.node),
         Some(Kind::AgentCheck(check)) => format!("agent-check :{}", check.port),
         Some(Kind::TcpCheck(check)) => format!("tcp-check :{}", check.port),
+        Some(Kind::Exported(_)) => "exported".to_owned(),
         None => "unknown".to_owned(),
     }
 }

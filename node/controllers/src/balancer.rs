@@ -289,7 +289,9 @@ impl BalancerSync {
                 });
                 return std::future::pending().await;
             }
-            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {
+            BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. }
+            | BalancerKind::Exported { .. } => {
                 self.state.statuses.update(&self.name, |status| status.health = Health::Polling);
                 return std::future::pending().await;
             }

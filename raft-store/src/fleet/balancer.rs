@@ -60,6 +60,21 @@ pub enum BalancerKind {
     },
     /// An nginx whose upstreams `node` wrote until 0.5. The record stays until the operator removes it.
     Nginx { node: NodeId },
+    /// A proxy that runs the file of `balancer export`.
+    Exported {
+        forwards_udp: bool,
+        /// `None` if a watch keeps the file up to date.
+        file: Option<ExportedFile>,
+    },
+}
+
+/// What an exported file said when it was written.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportedFile {
+    /// The names of its nodes.
+    pub nodes: BTreeSet<String>,
+    /// The TCP ports that get no PROXY header.
+    pub plain_ports: BTreeSet<u16>,
 }
 
 /// How to reach an HAProxy instance, and how its backends and servers are named.
@@ -139,7 +154,9 @@ impl Fleet {
                     check_word("the address of an admin interface", address)?;
                 }
             }
-            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {}
+            BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. }
+            | BalancerKind::Exported { .. } => {}
         }
         match balancer.kind.port() {
             Some(port) => self.check_balancer_port(name, port),
@@ -209,7 +226,9 @@ impl BalancerKind {
     pub fn is_managed(&self) -> bool {
         match self {
             Self::Haproxy(_) | Self::Envoy { .. } => true,
-            Self::AgentCheck { .. } | Self::TcpCheck { .. } | Self::Nginx { .. } => false,
+            Self::AgentCheck { .. } | Self::TcpCheck { .. } | Self::Nginx { .. } | Self::Exported { .. } => {
+                false
+            }
         }
     }
 
@@ -218,8 +237,13 @@ impl BalancerKind {
     pub fn port(&self) -> Option<u16> {
         match self {
             Self::AgentCheck { port } | Self::TcpCheck { port, .. } | Self::Envoy { port, .. } => Some(*port),
-            Self::Haproxy(_) | Self::Nginx { .. } => None,
+            Self::Haproxy(_) | Self::Nginx { .. } | Self::Exported { .. } => None,
         }
+    }
+
+    /// Returns the file that the load balancer runs until it is exported again.
+    pub fn file(&self) -> Option<&ExportedFile> {
+        if let Self::Exported { file, .. } = self { file.as_ref() } else { None }
     }
 }
 

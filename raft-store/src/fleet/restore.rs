@@ -184,9 +184,10 @@ impl Balancer {
         match &self.kind {
             BalancerKind::Haproxy(haproxy) => haproxy.node,
             BalancerKind::Nginx { node } => Some(*node),
-            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {
-                None
-            }
+            BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. }
+            | BalancerKind::Envoy { .. }
+            | BalancerKind::Exported { .. } => None,
         }
     }
 
@@ -197,7 +198,10 @@ impl Balancer {
         match &mut balancer.kind {
             BalancerKind::Haproxy(haproxy) => haproxy.node = haproxy.node.map(|_| node),
             BalancerKind::Nginx { node: bound } => *bound = node,
-            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {}
+            BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. }
+            | BalancerKind::Envoy { .. }
+            | BalancerKind::Exported { .. } => {}
         }
         balancer
     }

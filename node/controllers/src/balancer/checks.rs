@@ -91,6 +91,7 @@ impl Ports {
             let address = match settings.kind {
                 BalancerKind::Envoy { .. } => envoy::serve::address(config.cluster_listen, port),
                 BalancerKind::AgentCheck { .. }
+                | BalancerKind::Exported { .. }
                 | BalancerKind::TcpCheck { .. }
                 | BalancerKind::Haproxy(_)
                 | BalancerKind::Nginx { .. } => traffic_address(config.traffic_address, port),
@@ -125,7 +126,7 @@ async fn serve(
             }
             Err(err) => Err(err),
         },
-        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } => return None,
+        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Exported { .. } => return None,
     };
     result.err().map(|error| format!("failed to serve the port of balancer {name} on {address}: {error}"))
 }

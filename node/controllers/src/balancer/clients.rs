@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet};
+use flotilla_raft_store::{Balancer, BalancerKind, ExportedFile, Fleet};
 use flotilla_spec::{Access, AppSpec, Listen, Protocol, ProxyMode, RateKey};
 
 use super::{groups::Selection, hosts::spec_of};
@@ -37,6 +37,19 @@ pub fn check_change(fleet: &Fleet, new: &AppSpec) -> Result<(), String> {
     Ok(())
 }
 
+/// Describes the file that an export has now.
+pub(super) fn exported_file(fleet: &Fleet, selection: Selection<'_>) -> ExportedFile {
+    let members = fleet.current_members().filter(|(_, member)| selection.has_labels(member));
+    let listeners = selected(fleet, selection)
+        .flat_map(|spec| reachable(spec).map(|listen| fleet.effective_listener(&spec.name, listen)));
+    let plain =
+        listeners.filter(|listen| listen.has_fixed_tcp_port() && listen.proxy_protocol == ProxyMode::Off);
+    ExportedFile {
+        nodes: members.map(|(_, member)| member.name.clone()).collect(),
+        plain_ports: plain.map(|listen| listen.port).collect(),
+    }
+}
+
 fn selected<'a>(fleet: &'a Fleet, selection: Selection<'a>) -> impl Iterator<Item = &'a AppSpec> {
     let specs =
         fleet.apps.keys().filter(move |app| selection.has_app(app)).filter_map(|app| spec_of(fleet, app));
@@ -50,8 +63,12 @@ fn selected<'a>(fleet: &'a Fleet, selection: Selection<'a>) -> impl Iterator<Ite
 fn fault(balancer: &Balancer, spec: &AppSpec) -> Option<String> {
     let (transports, address) = match &balancer.kind {
         BalancerKind::Haproxy(haproxy) => (Transports::Tcp, haproxy.address.parse::<SocketAddr>().ok()),
-        BalancerKind::AgentCheck { .. } => (Transports::Tcp, None),
-        BalancerKind::Envoy { .. } | BalancerKind::Nginx { .. } => (Transports::TcpAndUdp, None),
+        BalancerKind::AgentCheck { .. } | BalancerKind::Exported { forwards_udp: false, .. } => {
+            (Transports::Tcp, None)
+        }
+        BalancerKind::Envoy { .. }
+        | BalancerKind::Nginx { .. }
+        | BalancerKind::Exported { forwards_udp: true, .. } => (Transports::TcpAndUdp, None),
         // Many load balancers with such checks forward packets, which keep their addresses.
         BalancerKind::TcpCheck { .. } => return None,
     };
@@ -67,7 +84,18 @@ fn fault(balancer: &Balancer, spec: &AppSpec) -> Option<String> {
             spec.name
         ))
     });
-    unlisted.or_else(|| hidden_clients(spec, transports).filter(|_| !balancer.hides_clients))
+    let hidden = || hidden_clients(spec, transports).or_else(|| outdated(balancer.kind.file()?, spec));
+    unlisted.or_else(|| hidden().filter(|_| !balancer.hides_clients))
+}
+
+fn outdated(file: &ExportedFile, spec: &AppSpec) -> Option<String> {
+    let is_plain = |listen: &&Listen| listen.has_fixed_tcp_port() && file.plain_ports.contains(&listen.port);
+    let (rule, port) = (address_rule(spec)?, reachable(spec).find(is_plain)?.port);
+    Some(format!(
+        "`{rule}` of app `{}` would see the load balancer's address, because its file sends no PROXY header to port \
+         {port}: first apply the port's settings alone, and export the file again, with `--register`",
+        spec.name
+    ))
 }
 
 fn hidden_clients(spec: &AppSpec, transports: Transports) -> Option<String> {
@@ -104,11 +132,10 @@ fn reachable(spec: &AppSpec) -> impl Iterator<Item = &Listen> {
 fn address_rule(spec: &AppSpec) -> Option<&'static str> {
     let access = || spec.route.iter().map(|route| &route.access).chain([&spec.access]);
     let mut rates = spec.route.iter().flat_map(|route| &route.limits.rate).chain(&spec.limits.rate);
-    let mut expressions = spec.route.iter().filter_map(|route| route.matches.expr.as_ref());
     let rules = [
         ("access.allow", access().any(|Access { allow, .. }| !allow.is_empty())),
         ("access.deny", access().any(|Access { deny, .. }| !deny.is_empty())),
-        ("match.expr", expressions.any(|expression| expression.contains("source.ip"))),
+        ("match.expr", spec.route.iter().any(|route| route.matches.reads_address())),
         ("limits.rate", rates.any(|rate| rate.key == RateKey::ClientIp)),
         ("limits.max_connections_per_ip", spec.limits.max_connections_per_ip > 0),
     ];
@@ -152,6 +179,28 @@ mod tests {
                 "{listen}{tables}: {found}"
             );
         }
+    }
+
+    #[test]
+    fn behind_an_exported_file_a_rule_about_addresses_waits_until_the_file_sends_headers() {
+        let mut scenario = Scenario::default();
+        let register = |scenario: &mut Scenario| {
+            let file = Some(exported_file(&scenario.log.fleet, Selection::ALL));
+            let balancer = Balancer::new(BalancerKind::Exported { forwards_udp: false, file });
+            scenario
+                .log
+                .apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: true })
+                .unwrap();
+        };
+        let add_rule =
+            |scenario: &Scenario, listen| check_change(&scenario.log.fleet, &spec("web", listen, ALLOW));
+        scenario.deploy("web", r#""http:443""#, "");
+        register(&mut scenario);
+        assert!(add_rule(&scenario, r#""http:443""#).unwrap_err().contains("`[[port]]` table"));
+        scenario.deploy("web", PROXIED, "");
+        assert!(add_rule(&scenario, PROXIED).unwrap_err().contains("sends no PROXY header to port 443"));
+        register(&mut scenario);
+        assert_eq!(add_rule(&scenario, PROXIED), Ok(()));
     }
 
     #[test]

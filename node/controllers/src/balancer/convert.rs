@@ -9,7 +9,9 @@ use tokio::time::Instant;
 
 use crate::{
     balancer::{
+        clients::exported_file,
         desired::{Endpoint, EndpointState, Service},
+        groups::Selection,
         status::{Client, Health, Server, Status, SyncOutcome},
     },
     error::{MalformedMessage, required},
@@ -35,6 +37,9 @@ fn balancer_to_pb(name: &str, balancer: &Balancer, node: impl Fn(NodeId) -> Stri
             Kind::Envoy(v1::balancer::Envoy { port: (*port).into(), admin: admin.clone() })
         }
         BalancerKind::Nginx { node: at } => Kind::Nginx(v1::balancer::Nginx { node: node(*at) }),
+        BalancerKind::Exported { forwards_udp, file } => {
+            Kind::Exported(v1::balancer::Exported { udp: *forwards_udp, watched: file.is_none() })
+        }
     };
     v1::Balancer {
         name: name.to_owned(),
@@ -55,6 +60,8 @@ pub fn balancer(fleet: &Fleet, balancer: v1::Balancer) -> Result<(String, Balanc
             fleet.members.keys().find(|id| fleet.member(**id).is_ok_and(|member| member.name == name));
         present.copied().ok_or_else(|| MalformedMessage(format!("there is no node `{name}`")))
     };
+    let apps = balancer.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
+    let (labels, hides_clients) = (balancer.labels.into_iter().collect(), balancer.hide_clients);
     let kind = match required(balancer.kind, "the kind of the balancer")? {
         Kind::Haproxy(haproxy) => BalancerKind::Haproxy(Haproxy {
             address: haproxy.address,
@@ -69,10 +76,12 @@ pub fn balancer(fleet: &Fleet, balancer: v1::Balancer) -> Result<(String, Balanc
         }
         Kind::Envoy(envoy) => BalancerKind::Envoy { port: port(envoy.port)?, admin: envoy.admin },
         Kind::Nginx(nginx) => BalancerKind::Nginx { node: node(&nginx.node)? },
+        Kind::Exported(v1::balancer::Exported { udp, watched }) => {
+            let file = (!watched).then(|| exported_file(fleet, Selection { apps: &apps, labels: &labels }));
+            BalancerKind::Exported { forwards_udp: udp, file }
+        }
     };
-    let apps = balancer.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
     let min_interval = Duration::from_millis(balancer.min_interval_ms);
-    let (labels, hides_clients) = (balancer.labels.into_iter().collect(), balancer.hide_clients);
     Ok((balancer.name, Balancer { apps, labels, hides_clients, min_interval, kind }))
 }
 

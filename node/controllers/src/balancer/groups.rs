@@ -87,6 +87,12 @@ impl<'a> Selection<'a> {
     }
 }
 
+/// Whether a registered load balancer can send clients to a node.
+pub(crate) fn lists(balancer: &Balancer, member: &Member) -> bool {
+    Selection::of(balancer).has_labels(member)
+        && balancer.kind.file().is_none_or(|file| file.nodes.contains(&member.name))
+}
+
 pub(super) const CHOOSE_A_GROUP: &str = "a load balancer cannot tell the clients of a port's apps apart, so give each \
     group of nodes its own, with `--label KEY=VALUE`, or `--label KEY=` for those without the label";
 
@@ -151,11 +157,14 @@ pub(crate) fn selector(spec: &AppSpec) -> (&[String], &BTreeMap<String, String>)
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::{BalancerKind, Change};
+    use flotilla_raft_store::{BalancerKind, Change, ExportedFile};
 
     use super::*;
     use crate::{
-        balancer::testing::{NODES, Scenario, shared},
+        balancer::{
+            testing::{NODES, Scenario, shared},
+            validate::check_fit,
+        },
         coordinator::placement::{LivenessSets, Placer},
         testing::{app, spec},
     };
@@ -212,6 +221,27 @@ mod tests {
             let nodes = LivenessSets { live, stopping: [from].into(), ..LivenessSets::default() };
             let placer = Placer::new(&scenario.log.fleet, nodes, []);
             assert_eq!(placer.place(&spec("db", "81", one), &[from].into()), [to].into());
+        }
+    }
+
+    #[test]
+    fn an_app_moves_to_a_node_of_the_exported_file_and_a_missing_node_is_a_problem() {
+        let one = r#","placement":{"replicas":1}"#;
+        for (to, name, missing) in [(NODES[1], "n2", "n3"), (NODES[2], "n3", "n2")] {
+            let mut scenario = Scenario::default();
+            let nodes = ["n1", name].map(str::to_owned).into();
+            let file = Some(ExportedFile { nodes, ..ExportedFile::default() });
+            let balancer = Balancer::new(BalancerKind::Exported { forwards_udp: false, file });
+            assert!(check_fit(&scenario.log.fleet, &balancer).unwrap_err().contains(missing));
+            scenario
+                .log
+                .apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false })
+                .unwrap();
+            scenario.apply("db", "81", one, &NODES[..1]);
+            let live = NODES[1..].iter().copied().collect();
+            let nodes = LivenessSets { live, stopping: [NODES[0]].into(), ..LivenessSets::default() };
+            let placer = Placer::new(&scenario.log.fleet, nodes, []);
+            assert_eq!(placer.place(&spec("db", "81", one), &[NODES[0]].into()), [to].into());
         }
     }
 

@@ -135,6 +135,7 @@ async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &P
             BalancerKind::Nginx { .. }
             | BalancerKind::Envoy { .. }
             | BalancerKind::AgentCheck { .. }
+            | BalancerKind::Exported { .. }
             | BalancerKind::TcpCheck { .. },
             _,
         ) => return false,

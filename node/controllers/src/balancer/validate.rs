@@ -10,7 +10,7 @@ use std::{
 
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, Haproxy, Member};
 
-use super::groups::Selection;
+use super::groups::{Selection, lists};
 
 pub(super) const NO_NGINX: &str =
     "the fleet does not update nginx: run `flotilla balancer export nginx --watch --exec` beside it instead";
@@ -18,7 +18,14 @@ pub(super) const NO_NGINX: &str =
 /// Checks what changes of the apps or the nodes can break later.
 pub fn check_fit(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     Selection::of(balancer).check(fleet)?;
-    super::clients::check_balancer(fleet, balancer)
+    super::clients::check_balancer(fleet, balancer)?;
+    let mut members = fleet.current_members().map(|(_, member)| member);
+    match members.find(|member| Selection::of(balancer).has_labels(member) && !lists(balancer, member)) {
+        Some(member) => {
+            Err(format!("its file lacks node {}: export it again, with `--register`", member.name))
+        }
+        None => Ok(()),
+    }
 }
 
 pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
@@ -41,7 +48,9 @@ pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
             admin.iter().try_for_each(|address| check_address(address, "10.0.0.9:9901").map(drop))
         }
         BalancerKind::Nginx { .. } => Err(NO_NGINX.to_owned()),
-        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => Ok(()),
+        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported { .. } => {
+            Ok(())
+        }
     }
 }
 
@@ -52,6 +61,7 @@ fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Optio
     let bind_host = match kind {
         BalancerKind::Envoy { .. } => cluster,
         BalancerKind::AgentCheck { .. }
+        | BalancerKind::Exported { .. }
         | BalancerKind::TcpCheck { .. }
         | BalancerKind::Haproxy(_)
         | BalancerKind::Nginx { .. } => &member.traffic_address,

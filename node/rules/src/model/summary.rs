@@ -54,7 +54,7 @@ impl Summary {
             login_claims: login_claims(app, routes),
             has_auth_service: access.iter().any(|it| it.pools().next().is_some()),
             has_address_rules: access.iter().any(|it| !it.spec.allow.is_empty() || !it.spec.deny.is_empty())
-                || routes.iter().any(matches_on_address),
+                || routes.iter().any(|route| route.spec.matches.reads_address()),
             guards: hash_guards(app, routes),
             cache_scope: CacheScope::of(app, routes),
         }
@@ -118,10 +118,6 @@ impl AppSettings {
     }
 }
 
-fn matches_on_address(route: &RouteSettings) -> bool {
-    route.spec.matches.expr.as_ref().is_some_and(|expr| expr.contains("source.ip"))
-}
-
 /// Filters and layers count, because they may authenticate.
 fn hash_guards(app: &App, routes: &[RouteSettings]) -> Option<u64> {
     let rules = |access: &AccessSettings| AccessSettings {
@@ -132,7 +128,7 @@ fn hash_guards(app: &App, routes: &[RouteSettings]) -> Option<u64> {
     let routes = Vec::from_iter(routes.iter().filter_map(|route| {
         let own = (route.access.as_deref().map(rules), route.skips_app_access(), &route.spec.filter);
         let conditions = (&route.spec.matches, &route.paths, &route.headers, &route.query);
-        (own != (None, false, &None) || matches_on_address(route)).then_some((conditions, own))
+        (own != (None, false, &None) || route.spec.matches.reads_address()).then_some((conditions, own))
     }));
     let (App { access, filters, layers, .. }, mut hasher) = (app, DefaultHasher::new());
     (rules(access), filters, layers, &routes).hash(&mut hasher);

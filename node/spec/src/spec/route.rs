@@ -158,6 +158,13 @@ pub struct Match {
     pub scheme: Option<Scheme>,
 }
 
+impl Match {
+    /// Whether the expression may read the client's address.
+    pub fn reads_address(&self) -> bool {
+        self.expr.as_ref().is_some_and(|expr| expr.contains("source.ip"))
+    }
+}
+
 /// Condition on a header or query parameter, written as the exact value or as a table with one of `exact`, `present`
 /// and `regex`. If the name occurs several times, one match is enough.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -505,7 +505,7 @@ pub(crate) struct Balancer {
     pub(crate) apps: Vec<String>,
     #[prost(uint64, tag = "3")]
     pub(crate) min_interval_ms: u64,
-    #[prost(oneof = "BalancerKind", tags = "4, 5, 6, 7, 8")]
+    #[prost(oneof = "BalancerKind", tags = "4, 5, 6, 7, 8, 11")]
     pub(crate) kind: Option<BalancerKind>,
     #[prost(btree_map = "string, string", tag = "9")]
     pub(crate) labels: std::collections::BTreeMap<String, String>,
@@ -525,6 +525,24 @@ pub(crate) enum BalancerKind {
     Envoy(Envoy),
     #[prost(message, tag = "8")]
     Nginx(Node),
+    #[prost(message, tag = "11")]
+    Exported(Exported),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Exported {
+    #[prost(bool, tag = "1")]
+    pub(crate) forwards_udp: bool,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) file: Option<ExportedFile>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ExportedFile {
+    #[prost(string, repeated, tag = "1")]
+    pub(crate) nodes: Vec<String>,
+    #[prost(uint32, repeated, tag = "2")]
+    pub(crate) plain_ports: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]

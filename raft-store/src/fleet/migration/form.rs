@@ -38,9 +38,10 @@ impl Form {
                 if apps.values().all(|reserved| reserved.hosts.is_empty()) { Self::Old } else { RESTORE }
             }
             Change::PutBalancer { balancer, .. } => {
-                match balancer.labels.is_empty() && !balancer.hides_clients {
+                let is_exported = matches!(balancer.kind, crate::BalancerKind::Exported { .. });
+                match balancer.labels.is_empty() && !balancer.hides_clients && !is_exported {
                     true => Self::Old,
-                    false => Self::New("a balancer with `--label` or `--hide-clients`"),
+                    false => Self::New("a balancer with `--register`, `--label` or `--hide-clients`"),
                 }
             }
             Change::Trust(change) => of_trust(change),

@@ -245,6 +245,13 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
         (arbitrary_port(), vec(arbitrary_text(), 0..2))
             .prop_map(|(port, admin)| BalancerKind::Envoy { port, admin }),
         arbitrary_node().prop_map(|node| BalancerKind::Nginx { node }),
+        (any::<bool>(), option::of((arbitrary_text(), arbitrary_port()))).prop_map(|(forwards_udp, file)| {
+            let file = file.map(|(node, port)| flotilla_raft_store::ExportedFile {
+                nodes: [node].into(),
+                plain_ports: [port].into(),
+            });
+            BalancerKind::Exported { forwards_udp, file }
+        }),
     ];
     (proptest::collection::btree_set(arbitrary_app(), 0..3), 0..90_000_u64, kind).prop_map(
         |(apps, interval, kind)| Balancer {

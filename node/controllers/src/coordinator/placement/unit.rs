@@ -7,7 +7,7 @@ use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
 
 use super::{is_eligible, port_count};
 use crate::balancer::{
-    groups::{Selection, apps_on, selector},
+    groups::{Selection, apps_on, lists, selector},
     readiness::{fixed_ports, is_restricted},
 };
 
@@ -92,16 +92,14 @@ impl Unit {
 
     /// The unit's load balancers are those that have one of its nodes, or else all that are for one of its apps.
     fn with_balancers(mut self, fleet: &Fleet) -> Self {
-        let all = fleet.balancers.values().map(|balancer| Selection::of(balancer));
-        let (in_use, others): (Vec<_>, _) =
-            all.filter(|one| self.apps.iter().any(|app| one.has_app(app))).partition(|one| {
-                self.held
-                    .keys()
-                    .filter_map(|node| fleet.members.get(node))
-                    .any(|member| one.has_labels(member))
-            });
+        let all = fleet
+            .balancers
+            .values()
+            .filter(|one| self.apps.iter().any(|app| Selection::of(one).has_app(app)));
+        let held = || self.held.keys().filter_map(|node| fleet.members.get(node));
+        let (in_use, others): (Vec<_>, _) = all.partition(|one| held().any(|member| lists(one, member)));
         let balancers = if in_use.is_empty() { others } else { in_use };
-        let lacking = |member| balancers.iter().filter(|one| !one.has_labels(member)).count();
+        let lacking = |member| balancers.iter().filter(|one| !lists(one, member)).count();
         self.unlisted = fleet
             .current_members()
             .map(|(node, member)| (node, lacking(member)))

@@ -6,7 +6,7 @@ import { compareNames, formatDuration } from "./format.js";
 import { List } from "./list.js";
 import { isStale, poll } from "./state.js";
 
-const KINDS = { haproxy: "HAProxy runtime API", agentCheck: "HAProxy agent check", tcpCheck: "TCP health check", envoy: "Envoy (xDS)", nginx: "nginx" };
+const KINDS = { haproxy: "HAProxy runtime API", agentCheck: "HAProxy agent check", tcpCheck: "TCP health check", envoy: "Envoy (xDS)", nginx: "nginx", exported: "Exported file" };
 
 export function balancersPage({ signal }) {
   const resource = poll("/v1/balancers", signal);
