@@ -661,6 +661,7 @@ impl Node {
         tasks.spawn("restrictions", restrictions::upkeep::run(restricted.clone(), replica.clone()));
         tasks.spawn("restriction peers", restrictions::replication::run(restricted.clone(), replica.clone()));
         tasks.spawn("audit", self.shared.audit_queue.clone().run(replica.clone()));
+        tasks.spawn("audit log", crate::api::auth::copy_to_log(replica.clone()));
         let coordinator = CoordinatorContext {
             replica: replica.clone(),
             reports: reports.clone(),

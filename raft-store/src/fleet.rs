@@ -166,6 +166,8 @@ pub struct Fleet {
     pub cache_purges: CachePurges,
     /// The audit log: recent changes requested by users, oldest first.
     pub audit: Vector<Arc<Audit>>,
+    /// The routine and the rejected changes, which must not displace the others.
+    pub routine_audit: Vector<Arc<Audit>>,
     /// Recent cluster events, oldest first.
     pub events: Vector<Arc<Event>>,
     /// The last request of each client and its result, for deduplicating retries.
@@ -268,8 +270,8 @@ impl Fleet {
         }
         let mut after = self.clone();
         let is_applied = after.apply(self.index + 1, command).is_ok();
-        let Self { index, time, audit, events, requests, .. } = self.clone();
-        is_applied && Self { index, time, audit, events, requests, ..after } != *self
+        let Self { index, time, audit, routine_audit, events, requests, .. } = self.clone();
+        is_applied && Self { index, time, audit, routine_audit, events, requests, ..after } != *self
     }
 
     /// Converts a time on the cluster's monotonic clock to wall-clock time.

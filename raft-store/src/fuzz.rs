@@ -48,10 +48,10 @@ fn check_replicas_agree(mut first: Fleet, batch: &Batch, decoded: &Batch) {
         if result.is_err() {
             let (index, time, requests) = (first.index, first.time, first.requests.clone());
             // The audit log also records rejected changes.
-            let audit = first.audit.clone();
+            let routine_audit = first.routine_audit.clone();
             assert_eq!(
                 first,
-                Fleet { index, time, requests, audit, ..before },
+                Fleet { index, time, requests, routine_audit, ..before },
                 "a rejected command changed the state: {command:?}"
             );
         }

@@ -9,7 +9,7 @@ mod http;
 pub(crate) mod oidc;
 
 pub(crate) use accept::incoming;
-pub(crate) use audit::{append as append_denial, audit_denial, who_and_what, with_command};
+pub(crate) use audit::{append as append_denial, audit_denial, copy_to_log, who_and_what, with_command};
 pub(crate) use audit_queue::AuditQueue;
 #[cfg(any(test, fuzzing))]
 pub(crate) use authz::fuzz_caller_header;

@@ -128,6 +128,8 @@ pub(crate) mod wire {
         /// Why the change to the cluster state was rejected; empty if it was applied.
         #[prost(string, tag = "5")]
         pub(crate) refusal: String,
+        #[prost(bool, tag = "6")]
+        pub(crate) is_routine: bool,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -427,13 +429,18 @@ impl From<&Fleet> for wire::Fleet {
             message: event.message.clone(),
             team: Some(event.team.clone().unwrap_or_default()),
         });
-        let audit = fleet.audit.iter().map(|entry| wire::Audit {
-            index: entry.index,
-            time: entry.time.0,
-            who: entry.who.clone(),
-            what: entry.what.clone(),
-            refusal: entry.refusal.clone(),
-        });
+        let parts = [(&fleet.audit, false), (&fleet.routine_audit, true)].into_iter();
+        let mut audit = Vec::from_iter(parts.flat_map(|(part, is_routine)| {
+            part.iter().map(move |entry| wire::Audit {
+                is_routine,
+                index: entry.index,
+                time: entry.time.0,
+                who: entry.who.clone(),
+                what: entry.what.clone(),
+                refusal: entry.refusal.clone(),
+            })
+        }));
+        audit.sort_by_key(|entry| entry.index);
         let balancers = fleet.balancers.iter();
         let balancers = balancers.map(|(name, balancer)| command::write_balancer(name, balancer));
         let reservations = fleet.port_reservations.iter();
@@ -473,7 +480,7 @@ impl From<&Fleet> for wire::Fleet {
             time: fleet.time.0,
             cache_purge_count: fleet.cache_purges.count,
             cache_purges: fleet.cache_purges.recent.iter().map(|purge| write_json(purge.as_ref())).collect(),
-            audit: audit.collect(),
+            audit,
             certificates: write_records(&fleet.certificates),
             modules: fleet.modules.iter().map(|(digest, module)| write_module(*digest, module)).collect(),
             issuer: fleet.issuer.as_ref().map(|issuer| write_json(issuer.as_ref())),
@@ -532,9 +539,8 @@ impl TryFrom<wire::Fleet> for Fleet {
                     message,
                 }))
             })?,
-            audit: read_all(wire.audit, |wire::Audit { index, time, who, what, refusal }| {
-                Ok(Arc::new(Audit { index, time: Timestamp(time), who, what, refusal }))
-            })?,
+            audit: read_audit(&wire.audit, |entry| !entry.is_routine),
+            routine_audit: read_audit(&wire.audit, |entry| entry.is_routine),
             requests: read_all(wire.requests, |wire::Request { client, sequence, answer, index }| {
                 let answer = required(answer, "missing command result")?.into_result()?;
                 Ok((client, Arc::new(CompletedRequest { sequence, answer, index })))
@@ -574,6 +580,14 @@ impl TryFrom<wire::Fleet> for Fleet {
         migration::wire::complete_snapshot(&mut fleet);
         Ok(fleet)
     }
+}
+
+fn read_audit(entries: &[wire::Audit], is_in_part: fn(&&wire::Audit) -> bool) -> imbl::Vector<Arc<Audit>> {
+    let entries = entries.iter().filter(is_in_part).cloned();
+    let read = |wire::Audit { index, time, who, what, refusal, is_routine: _ }| {
+        Arc::new(Audit { index, time: Timestamp(time), who, what, refusal })
+    };
+    entries.map(read).collect()
 }
 
 fn write_records<T: Serialize>(map: &OrdMap<String, Arc<T>>) -> Vec<wire::Record> {

@@ -219,7 +219,7 @@ mod tests {
         write(&mut fleet, create_ca("two")).unwrap_err();
         let decoded = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
         assert_eq!(decoded.root.unwrap().certificate, "one");
-        let audited: Vec<_> = fleet.audit.iter().map(|entry| entry.what.as_str()).collect();
+        let audited: Vec<_> = fleet.audit_after(0).into_iter().map(|entry| entry.what.as_str()).collect();
         assert_eq!(
             audited[2..5],
             ["put certificate shop", "put certificate shop", "remove certificate shop"]

@@ -48,8 +48,9 @@ impl Fleet {
     /// that the leader made on its own, such as rollout steps, are ignored.
     pub fn last_write(&self) -> Option<EventId> {
         let requests = self.requests.values().filter(|last| last.answer.is_ok()).map(|last| last.index);
-        let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty());
-        let audited = audited.map(|entry| EventId { index: entry.index, time: entry.time });
+        let parts = [&self.audit, &self.routine_audit].into_iter();
+        let audited = parts.filter_map(|part| part.iter().rev().find(|entry| entry.refusal.is_empty()));
+        let audited = audited.map(|entry| EventId { index: entry.index, time: entry.time }).max();
         let applied = self.apps.values().map(|app| app.wanted.0);
         let index = requests.chain(audited.map(|id| id.index)).chain(applied).max()?;
         let event = self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id());
@@ -68,7 +69,12 @@ impl Fleet {
         let is_too_old = is_full && self.events.front().is_some_and(|oldest| id.index <= oldest.index);
         !is_too_old
             && !self.events.iter().rev().any(|event| event.id() == id)
-            && !self.audit.iter().rev().any(|entry| (entry.index, entry.time) == (id.index, id.time))
+            && !self
+                .audit
+                .iter()
+                .chain(&self.routine_audit)
+                .rev()
+                .any(|entry| (entry.index, entry.time) == (id.index, id.time))
     }
 
     /// SHA-256 of the parts of the cluster state that affect what nodes do. It is equal on all Raft replicas that run
@@ -82,6 +88,7 @@ impl Fleet {
             time: Timestamp::default(),
             events: Default::default(),
             audit: Default::default(),
+            routine_audit: Default::default(),
             requests: Default::default(),
             ..self.clone()
         };

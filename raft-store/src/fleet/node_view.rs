@@ -59,6 +59,7 @@ impl Fleet {
             ballots: Default::default(),
             cache_purges: Default::default(),
             audit: Default::default(),
+            routine_audit: Default::default(),
             events: Default::default(),
             requests: Default::default(),
         };

@@ -1,13 +1,15 @@
-//! Writes audit log entries for API requests to change the cluster that were denied before they reached the Raft log.
+//! Writes audit log entries for API requests that were denied before they reached the Raft log, and copies all entries to
+//! the node's log.
 
 use std::sync::Arc;
 
 use flotilla_api::{RpcMethod, v1};
 use flotilla_raft_store::{Audit, Change, Role, TrustChange};
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::{
     error::ApiError,
+    host::clock,
     raft::replica::Replica,
     security::{
         caller::Principal,
@@ -19,6 +21,23 @@ use crate::{
 /// Limits how many unauthorized attempts to change the cluster state are written to the audit log, per second and
 /// client address. Each audit record costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
+
+/// Writes each new entry of the audit log to the node's log.
+pub(crate) async fn copy_to_log(replica: Arc<Replica>) -> anyhow::Result<()> {
+    let (mut changes, started, mut copied) = (replica.fleet.clone(), clock::now(), 0);
+    loop {
+        let fleet = changes.borrow_and_update().clone();
+        // A start replays entries that the node has written before.
+        for entry in fleet.audit_after(copied).into_iter().filter(|entry| entry.time >= started) {
+            let ((who, what), refusal) =
+                (who_and_what(entry), Some(&*entry.refusal).filter(|it| !it.is_empty()));
+            info!(revision = entry.index, who, what, refusal, "audit");
+        }
+        copied = copied.max(fleet.index);
+        drop(fleet);
+        changes.changed().await?;
+    }
+}
 
 /// Reports an unauthorized attempt to change the cluster state to the leader for the audit log, without waiting for the
 /// response.

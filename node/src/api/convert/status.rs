@@ -144,7 +144,7 @@ pub(super) fn node_state(
 }
 
 pub(crate) fn audit_to_pb(fleet: &Fleet, after: u64) -> v1::AuditReply {
-    let entries = fleet.audit.iter().filter(|entry| entry.index > after).map(|entry| {
+    let entries = fleet.audit_after(after).into_iter().map(|entry| {
         let (who, what) = crate::api::auth::who_and_what(entry);
         let (who, what, refusal) = (who.to_owned(), what.to_owned(), entry.refusal.clone());
         v1::AuditEntry { index: entry.index, time_ms: entry.time.0, who, what, refusal }

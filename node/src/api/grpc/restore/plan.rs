@@ -127,7 +127,7 @@ pub(super) fn plan(
         modules: _,
         // These belong to the cluster that was backed up.
         index: _, time: _, cluster: _, members: _, absences: _, ballots: _, recovery: _, ports: _, assignments: _,
-        rollouts: _, orders: _, cache_purges: _, audit: _, events: _, requests: _,
+        rollouts: _, orders: _, cache_purges: _, audit: _, routine_audit: _, events: _, requests: _,
     } = backup;
     let mut planner =
         RestorePlanner { fleet: fleet.clone(), observed, backup, keyring, now, plan: Plan::default() };
