@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use flotilla_net::port_key::PortKey;
 use sha2::{Digest as _, Sha256};
 
 use super::{ControlState, Effect, GenerationEntry, Phase, PortStage, port_keys};
@@ -130,7 +129,12 @@ impl ControlState {
     /// Test hook that injects config drift: routes a port's traffic to another config generation of its app, without
     /// updating the rest of the proxy's state.
     #[cfg(feature = "test-hooks")]
-    pub(crate) fn inject_wrong_generation(&self, key: PortKey, app: &str, number: u64) -> bool {
+    pub(crate) fn inject_wrong_generation(
+        &self,
+        key: flotilla_net::port_key::PortKey,
+        app: &str,
+        number: u64,
+    ) -> bool {
         let owner = self.ports.get(&key).and_then(|port| port.owner(app));
         let (Some(owner), Some(entry)) = (owner, self.entry(app, number)) else { return false };
         let Some(active) = owner.binding.active.load_full() else { return false };
