@@ -1,13 +1,13 @@
 //! The ACME client (RFC 8555). It runs on the leader and commits each step to the Raft log before the next one, so that
 //! a new leader can resume an order.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use flotilla_node_core::{config::Config, raft::replica::Replica, security};
 use flotilla_raft_store::{Certificate, CertificateChange, Change, Fleet, Order, OrderChange};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
-use crate::{RoutesTo, desired::ordered_name};
+use crate::{RoutesTo, desired::ordered_name, domains::Progress};
 
 mod account;
 mod dns;
@@ -32,6 +32,10 @@ pub(crate) struct AcmeClient {
     pub(crate) claim_changes: Arc<Mutex<()>>,
     /// By `Authority`.
     accounts: [Mutex<Option<account::AccountSession>>; 2],
+    pacer: http::Pacer,
+    /// By its URL, when an open order first failed under this leader.
+    failing_since: Mutex<HashMap<String, Instant>>,
+    pub(crate) progress: Arc<Progress>,
 }
 
 /// What an order is for, which decides where its state and its certificate are stored.
@@ -86,8 +90,10 @@ impl AcmeClient {
         config: Arc<Config>,
         routes_to: RoutesTo,
         claim_changes: Arc<Mutex<()>>,
+        progress: Arc<Progress>,
     ) -> Self {
-        Self { replica, config, routes_to, claim_changes, accounts: Default::default() }
+        let (accounts, pacer, failing_since) = Default::default();
+        Self { replica, config, routes_to, claim_changes, accounts, pacer, failing_since, progress }
     }
 
     /// Reads the cluster secret that `name` refers to if it has the form `secret:NAME`, and otherwise a local file: the

@@ -253,15 +253,14 @@ pub(crate) fn paused_name<'a>(
 ) -> Option<(&'a str, Timestamp)> {
     let mut pauses = budgets.values().flat_map(|budget| &budget.pauses).filter(|pause| now < pause.until);
     pauses.find_map(|pause| match &pause.scope {
-        PauseScope::Domain(name) if host == name || is_below(host, name) => {
-            Some((name.as_str(), pause.until))
-        }
+        PauseScope::Domain(name) if covers(name, host) => Some((name.trim_start_matches('.'), pause.until)),
         PauseScope::Domain(_) | PauseScope::Everything | PauseScope::CountedOrders => None,
     })
 }
 
-fn is_below(host: &str, name: &str) -> bool {
-    host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'))
+/// `paused` is one name, or `.PARENT` for a parent domain that the CA has named, and all names below it.
+fn covers(paused: &str, host: &str) -> bool {
+    paused.strip_prefix('.').map_or(host == paused, |parent| host == parent || host.ends_with(paused))
 }
 
 /// The milliseconds in which the budget grows by one order; `None` without a limit.
@@ -281,8 +280,8 @@ fn admit(
     for Pause { scope, until, .. } in &budget.pauses {
         match scope {
             PauseScope::Domain(name) => {
-                if now < *until
-                    && (request.host == name || is_below(request.host, name) && !request.is_renewal)
+                // The limit of a parent domain does not count renewals.
+                if now < *until && covers(name, request.host) && (!request.is_renewal || name == request.host)
                 {
                     return Err(Wait::Name { until: *until });
                 }
@@ -312,10 +311,13 @@ fn limited_scope(detail: &str, host: &str, ticket: Ticket) -> PauseScope {
     let is_separator = |character: char| !character.is_ascii_alphanumeric() && !"-.*".contains(character);
     let detail = detail.to_ascii_lowercase();
     let words = Vec::from_iter(detail.split(is_separator).map(|word| word.trim_end_matches('.')));
-    let parents = host.match_indices('.').map(|(dot, _)| &host[dot + 1..]).filter(|name| name.contains('.'));
-    match [host].into_iter().chain(parents).find(|name| words.contains(name)) {
-        Some(name) => PauseScope::Domain(name.to_owned()),
-        None if words.contains(&"certificates") => PauseScope::Domain(host.to_owned()),
+    let mut parents =
+        host.match_indices('.').map(|(dot, _)| &host[dot..]).filter(|name| name[1..].contains('.'));
+    match parents.find(|parent| words.contains(&&parent[1..]) && !words.contains(&host)) {
+        Some(parent) => PauseScope::Domain(parent.to_owned()),
+        None if words.contains(&host) || words.contains(&"certificates") => {
+            PauseScope::Domain(host.to_owned())
+        }
         None if ticket.is_counted => PauseScope::CountedOrders,
         None => PauseScope::Everything,
     }

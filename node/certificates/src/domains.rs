@@ -3,7 +3,7 @@
 //! `schedule` decides what is due, `tasks` does it, and `on_demand` adds the names of handshakes. `default_apps` guards
 //! the sites of other owners.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Mutex, time::Duration};
 
 use flotilla_api::state::DomainState;
 use flotilla_node_core::security::app_certificates::{is_foreign, origin_of};
@@ -38,6 +38,8 @@ pub struct Policy {
 pub struct Progress {
     queue: Mutex<OrderQueue>,
     ask_faults: Mutex<BTreeMap<AppName, AskFaults>>,
+    /// The addresses of the names in `points_to`, as of the last DNS check.
+    resolved: Mutex<BTreeMap<String, Vec<IpAddr>>>,
 }
 
 /// The orders that are due and have not started.
@@ -132,7 +134,18 @@ pub(crate) fn problem_of(domain: &Domain) -> Option<&str> {
     domain.order.as_ref()?.problem.as_deref()
 }
 
-pub fn is_stuck(domain: &Domain) -> bool {
+/// Whether a visitor has nothing to wait for: the domain has a certificate, or the CA has refused one.
+pub fn is_settled(domain: &Domain) -> bool {
+    domain.certificate.is_some() || problem_of(domain).is_some() && !matches!(domain.dns, Dns::Differs { .. })
+}
+
+/// Whether only a DNS check stands between a domain and its first order.
+fn waits_for_dns(fleet: &Fleet, domain: &Domain) -> bool {
+    domain.dns != Dns::Matches
+        && Policy::of(fleet, &domain.app).is_some_and(|policy| policy.requires_dns(domain))
+}
+
+fn is_stuck(domain: &Domain) -> bool {
     matches!(domain.dns, Dns::Differs { .. }) || problem_of(domain).is_some()
 }
 

@@ -57,9 +57,9 @@ const SLOW_TASK_AGE: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent ACME tasks, including those that are waiting for the CA's validation. Let's Encrypt
 /// allows 300 pending authorizations.
 const ALL_TASKS_MAX: usize = 250;
-/// Minimum and maximum delay before a failed update of the ACME account's contact is retried. The CA's `Retry-After` is
+/// Minimum and maximum delay before a failed registration or update of an ACME account is retried. The CA's `Retry-After` is
 /// clamped to this range.
-const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
+const ACCOUNT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 /// A new leader spreads its first polls of renewal windows over this long for each certificate, up to the usual interval.
 const FIRST_POLL_SPACING: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(6 * 3600));
 
@@ -98,6 +98,7 @@ pub async fn run(
                     config.clone(),
                     routes_to.clone(),
                     claim_changes.clone(),
+                    progress.clone(),
                 );
                 Some(Manager::new(term, client))
             }
@@ -136,23 +137,23 @@ struct Manager {
     validities: BTreeMap<String, CertificateValidity>,
     /// When to next poll the renewal information of each ACME certificate.
     next_renewal_info: BTreeMap<String, Instant>,
-    /// The last attempt to update the contact address of the ACME account: the ACME settings that were sent to the CA,
+    /// The last attempt to register or update the ACME accounts: the ACME settings that were sent to the CA,
     /// and the time at which to retry. The time is `None` unless the attempt failed.
-    contact: Option<(Arc<Issuer>, Option<Instant>)>,
+    accounts: Option<(Arc<Issuer>, Option<Instant>)>,
     ledger: Ledger,
     schedule: Schedule,
     /// How long the last update of `schedule` took. It depends on the changes, so a pause would save nothing.
     schedule_time: Duration,
 }
 
-/// Identifies what a certificate management task works on: a named certificate, the internal CA, or the ACME account's
-/// contact. At most one task runs for each.
+/// Identifies what a certificate management task works on: a named certificate, the internal CA, or the ACME
+/// accounts. At most one task runs for each.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum TaskKey {
     Name(String),
     Domain(Arc<str>),
     InternalCa,
-    Contact,
+    Accounts,
     Budgets,
 }
 
@@ -165,7 +166,7 @@ enum Task {
     Release(String),
     RequestRenewalInfo(String),
     Sign(Vec<SigningJob>),
-    UpdateContact,
+    UpdateAccounts,
 }
 
 struct TaskResult {
@@ -175,7 +176,7 @@ struct TaskResult {
 
 enum TaskOutcome {
     RenewalInfo(RenewalInfo),
-    RetryContactAfter(Duration),
+    RetryAccountsAfter(Duration),
     Order(String, Ticket, Attempt),
     Domains(Job, Attempt),
 }
@@ -196,7 +197,7 @@ impl Manager {
             certificates: OrdMap::new(),
             validities: BTreeMap::new(),
             next_renewal_info: BTreeMap::new(),
-            contact: None,
+            accounts: None,
         }
     }
 
@@ -221,8 +222,8 @@ impl Manager {
                     *next = Instant::now() + info.next_poll_after;
                 }
             }
-            (Some(TaskOutcome::RetryContactAfter(pause)), _) => {
-                self.contact.iter_mut().for_each(|(_, retry)| *retry = Some(Instant::now() + pause));
+            (Some(TaskOutcome::RetryAccountsAfter(pause)), _) => {
+                self.accounts.iter_mut().for_each(|(_, retry)| *retry = Some(Instant::now() + pause));
             }
             (Some(TaskOutcome::Order(host, ticket, attempt)), _) => {
                 self.ledger.settle(ticket, &host, &attempt, false, self.client.replica.now());
@@ -346,9 +347,9 @@ impl Manager {
         let is_sent = |(sent, retry): &(Arc<Issuer>, Option<Instant>)| {
             sent == issuer && retry.is_none_or(|at| now < at)
         };
-        if !self.contact.as_ref().is_some_and(is_sent) && !self.running.contains_key(&TaskKey::Contact) {
-            self.contact = Some((issuer.clone(), None));
-            self.start(Task::UpdateContact);
+        if !self.accounts.as_ref().is_some_and(is_sent) && !self.running.contains_key(&TaskKey::Accounts) {
+            self.accounts = Some((issuer.clone(), None));
+            self.start(Task::UpdateAccounts);
         }
         let due = self.next_renewal_info.iter().filter(|(_, at)| **at <= now).take(ACTIVE_TASKS_MAX);
         let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
@@ -379,7 +380,7 @@ impl Manager {
                 TaskKey::Name(name.clone())
             }
             Task::Sign(_) => TaskKey::InternalCa,
-            Task::UpdateContact => TaskKey::Contact,
+            Task::UpdateAccounts => TaskKey::Accounts,
         };
         if let Entry::Vacant(entry) = self.running.entry(key.clone()) {
             entry.insert(Instant::now());
@@ -465,16 +466,17 @@ impl Task {
             Self::RequestRenewalInfo(name) => {
                 return Some(TaskOutcome::RenewalInfo(Box::pin(client.renewal_info(&name)).await));
             }
-            Self::UpdateContact => {
+            Self::UpdateAccounts => {
                 let [first, fallback] =
-                    Authority::ALL.map(|authority| Box::pin(client.update_contact(authority)));
-                let failure = first.await.and(fallback.await).err()?;
-                warn!(error = failure.message, "failed to update the contact of the ACME account");
-                return Some(TaskOutcome::RetryContactAfter(
+                    Authority::ALL.map(|authority| Box::pin(client.update_account(authority)));
+                let (first, fallback) = futures_util::future::join(first, fallback).await;
+                let failure = first.and(fallback).err()?;
+                warn!(error = failure.message, "failed to register or update an ACME account");
+                return Some(TaskOutcome::RetryAccountsAfter(
                     failure
                         .retry_after
                         .unwrap_or_default()
-                        .clamp(CONTACT_RETRY_BOUNDS.0, CONTACT_RETRY_BOUNDS.1),
+                        .clamp(ACCOUNT_RETRY_BOUNDS.0, ACCOUNT_RETRY_BOUNDS.1),
                 ));
             }
             Self::Sign(jobs) => internal::sign(replica, &jobs).await,

@@ -23,10 +23,8 @@ const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS]
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// An open order is given to the other CA rather than wait for longer than this.
-const HANDOVER_DELAY: Duration = Duration::from_secs(60);
-/// An ACME order that has had temporary failures for this long is abandoned and replaced by a new one.
-const STUCK_ORDER_MS: u64 = HOUR_MS;
+/// An open order that has had temporary failures for this long is replaced by a new one.
+const STUCK_ORDER: Duration = Duration::from_secs(3600);
 /// Maximum `Retry-After` that is honored. Let's Encrypt's rate limits last up to a week.
 pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -294,20 +292,24 @@ pub(crate) fn hash(host: &str) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Like [`retry`], for an order that the CA has created. After two failures in a row, or a long `Retry-After`, the other
-/// CA gets a new one.
-pub(crate) fn retry_open(failure: &Failure, order: &Order, has_other: bool, now: Timestamp) -> Retry {
-    let is_stalled = order.problem.is_some() || failure.retry_after > Some(HANDOVER_DELAY);
+/// Like [`retry`], for an order that the CA has created. It is continued until the CA fails it, or it is stuck.
+pub(crate) fn retry_open(failure: &Failure, order: &Order, failing_for: Duration, has_other: bool) -> Retry {
+    let usual = retry(failure, order);
     match failure.cause {
-        _ if !has_other => retry(failure, order, now),
-        // The ledger does not delay an order that is resumed.
-        Cause::Temporary | Cause::RateLimited if !is_stalled => retry(failure, order, now),
-        Cause::Temporary | Cause::RateLimited => {
-            let after = if order.failures < 2 { Duration::ZERO } else { backoff(order.failures - 1) };
-            Retry { after, ends_order: true }
+        // The ledger has the `Retry-After`, so the next order goes to the other CA.
+        Cause::Temporary | Cause::RateLimited if has_other && failing_for + usual.after > STUCK_ORDER => {
+            Retry { after: SHORT_RETRY_DELAY, ends_order: true }
         }
+        Cause::Temporary if failing_for >= STUCK_ORDER => {
+            Retry { after: usual.after.max(backoff(order.failures.saturating_add(1))), ends_order: true }
+        }
+        Cause::Temporary | Cause::RateLimited => usual,
         Cause::Rejected | Cause::Unauthorized | Cause::AccountInvalid | Cause::DnsCommand => {
-            retry_at_either(failure, order, now)
+            if has_other {
+                retry_at_either(failure, order)
+            } else {
+                usual
+            }
         }
     }
 }
@@ -319,10 +321,8 @@ pub(crate) fn retry_refused(
     order: &Order,
     is_domain: bool,
     one_of_two: Option<Authority>,
-    now: Timestamp,
 ) -> Retry {
-    let usual =
-        if one_of_two.is_some() { retry_at_either(failure, order, now) } else { retry(failure, order, now) };
+    let usual = if one_of_two.is_some() { retry_at_either(failure, order) } else { retry(failure, order) };
     let soon = Retry { after: if is_domain { Duration::ZERO } else { SHORT_RETRY_DELAY }, ends_order: false };
     match (failure.cause, failure.retry_after) {
         // The most urgent domain meets the failure first, and must not lose the fallback's budget to those behind it.
@@ -342,18 +342,15 @@ pub(crate) fn retry_refused(
 }
 
 /// One CA's `Retry-After` must not keep a name from the other, so only the ledger has it.
-fn retry_at_either(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
-    retry(&Failure { retry_after: None, ..failure.clone() }, order, now)
+fn retry_at_either(failure: &Failure, order: &Order) -> Retry {
+    retry(&Failure { retry_after: None, ..failure.clone() }, order)
 }
 
 /// Decides how to retry after an ACME order has failed. `order` is the host's order state before the failure is
 /// recorded.
-pub(crate) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
+pub(crate) fn retry(failure: &Failure, order: &Order) -> Retry {
     let backoff = backoff(order.failures.saturating_add(1));
-    let is_stuck =
-        order.open.is_some() && order.first_failed_at.is_some_and(|at| at.0 + STUCK_ORDER_MS <= now.0);
     let (after, ends_order) = match failure.cause {
-        Cause::Temporary if is_stuck => (backoff, true),
         Cause::Temporary => (SHORT_RETRY_DELAY, false),
         Cause::RateLimited => (backoff, order.open.is_none()),
         Cause::DnsCommand | Cause::AccountInvalid if order.failures == 0 => (SHORT_RETRY_DELAY, true),

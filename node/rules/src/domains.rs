@@ -32,7 +32,7 @@ pub trait DomainRecords: Send + Sync {
     fn allows_file(&self, app: &AppName, name: &str) -> bool;
 }
 
-/// A handshake for a name that has no certificate.
+/// A visit to a name that has no certificate.
 pub struct Demand {
     pub host: String,
     /// The apps on the port that could get it.
@@ -40,7 +40,7 @@ pub struct Demand {
     pub client: IpAddr,
 }
 
-/// Resolves to whether a certificate is on its way.
+/// Acts when it is called. The future resolves to whether a certificate is on its way.
 type OnDemand = dyn Fn(Demand) -> BoxFuture<'static, bool> + Send + Sync;
 
 /// Clones share their state and compare equal.
@@ -59,6 +59,16 @@ struct Shared {
 pub struct AppDomains {
     pub all: Domains,
     pub app: AppName,
+    /// `None` if the fleet obtains no certificates for them.
+    pub first_visit: Option<FirstVisit>,
+}
+
+/// How an app treats a visitor of a name that has no certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FirstVisit {
+    pub wait: Duration,
+    /// Whether the visit can add the name as a domain.
+    pub adds_domain: bool,
 }
 
 impl Domains {
@@ -92,10 +102,23 @@ impl Domains {
 
     /// Returns once the name has a certificate or will get none soon, and after `wait` at the latest.
     pub async fn acquire(&self, demand: Demand, wait: Duration) {
-        let _timed_out = tokio::time::timeout(wait, self.settle(demand)).await;
+        let _timed_out = tokio::time::timeout(wait, self.request(demand, Self::is_settled)).await;
     }
 
-    async fn settle(&self, demand: Demand) {
+    /// Returns once the name is a domain or has been refused, and after `wait` at the latest.
+    pub async fn add(&self, demand: Demand, wait: Duration) {
+        let is_added = |domains: &Self, host: &str| domains.app_of(host).is_some();
+        let _timed_out = tokio::time::timeout(wait, self.request(demand, is_added)).await;
+    }
+
+    /// Reports a visit that need not wait.
+    pub fn notify(&self, demand: Demand) {
+        if let Some((on_demand, _)) = self.0.on_demand.load().as_deref() {
+            drop(on_demand(demand));
+        }
+    }
+
+    async fn request(&self, demand: Demand, is_done: fn(&Self, &str) -> bool) {
         let (Some(on_demand), Ok(_permit)) = (self.0.on_demand.load_full(), self.0.waiting.try_acquire())
         else {
             return;
@@ -106,7 +129,7 @@ impl Domains {
         }
         loop {
             let changed = self.0.changed.notified();
-            if self.is_settled(&host) || ended.run_until_cancelled(changed).await.is_none() {
+            if is_done(self, &host) || ended.run_until_cancelled(changed).await.is_none() {
                 return;
             }
         }
@@ -172,7 +195,7 @@ mod tests {
     fn a_handshake_stops_waiting_when_the_control_plane_ends() {
         let domains = Domains::default();
         let registration = domains.set_on_demand(|_| async { true }.boxed());
-        let mut waiting = domains.settle(demand()).boxed();
+        let mut waiting = domains.request(demand(), Domains::is_settled).boxed();
         assert!((&mut waiting).now_or_never().is_none());
         drop(registration);
         assert!(waiting.now_or_never().is_some());

@@ -185,13 +185,23 @@ async fn behind_a_balancer_dns_gates_only_the_first_order_of_a_domain() {
     ca.set_address("late.test", Some(&elsewhere));
     run(&fleet, "domain add late.test early.test --app web").await.assert_exit(0);
     wait_for_output(&fleet, "domain describe late.test", &format!("found A {elsewhere}")).await;
-    let record = json!({ "name": "late.test", "type": "CNAME", "value": "web.example" });
+    let record = json!({ "name": "late.test", "type": "A", "value": front.ip() });
     assert_eq!(describe(&fleet, "late.test").await["records"][0], record);
     run(&fleet, "domain add late.test --app web --wait --timeout 1s")
         .await
         .assert_contains("waiting for DNS");
     wait_for_https(front, "early.test", &root, ISSUANCE_TIMEOUT).await;
     assert_eq!(ca.log().matches("Added order").count(), 3);
+
+    ca.set_address("www.visited.test", Some(&elsewhere));
+    run(&fleet, "domain add www.visited.test --app web").await.assert_exit(0);
+    wait_for_output(&fleet, "domain describe www.visited.test", "expected CNAME web.example; found A").await;
+    ca.set_address("www.visited.test", None);
+    assert_eq!(
+        fetch(front, "www.visited.test", &root).await.as_deref(),
+        Ok("web"),
+        "the first visitor is served"
+    );
 
     // The next leader goes on with the checks.
     let leader = fleet.leader().await;
@@ -237,7 +247,13 @@ async fn a_handshake_asks_once_and_without_a_leader_only_known_domains_serve() {
         assert_eq!(fetch(node, "customer-1.test", &root).await.as_deref(), Ok("web"));
         assert_eq!(fetch(node, "scanner.test", &root).await, HANDSHAKE_FAILED);
     }
-    assert_eq!(*questions.lock().unwrap(), ["customer-1.test", "scanner.test"]);
+    for (host, status) in [("customer-3.test", 200), ("plain-scanner.test", 404)] {
+        assert_eq!(get_with_host(fleet.node(1).port(HTTP_PORT), host, "/").await.unwrap().0, status);
+    }
+    assert_eq!(
+        *questions.lock().unwrap(),
+        ["customer-1.test", "scanner.test", "customer-3.test", "plain-scanner.test"]
+    );
     assert_eq!(describe(&fleet, "customer-1.test").await["onDemand"], true);
 
     fleet.apply(&with_ask(&format!("http://{}/", target.address()))).await.assert_exit(0);

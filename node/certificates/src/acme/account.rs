@@ -1,4 +1,4 @@
-//! The fleet's ACME account. It is created by the first Raft leader that needs it, updated when the contact address
+//! The fleet's ACME account. It is created when the CA is configured, updated when the contact address
 //! changes, and replaced when the CA no longer accepts it.
 
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl AcmeClient {
         let roots =
             (!settings.ca.is_empty()).then(|| self.read_secret_or_file(fleet, &settings.ca)).transpose()?;
         let tls = certificate::client(roots).map_err(Failure::temporary)?;
-        Ok(Account::builder_with_http(Box::new(HttpsTransport { tls })))
+        Ok(Account::builder_with_http(Box::new(HttpsTransport { tls, pacer: self.pacer.clone() })))
     }
 
     async fn create_account(
@@ -163,14 +163,15 @@ impl AcmeClient {
         }
     }
 
-    /// Updates the ACME account's contact addresses at the CA if the configured ones have changed (RFC 8555 §7.3.2).
-    pub(crate) async fn update_contact(&self, authority: Authority) -> Result<(), Failure> {
+    /// Registers the account, because the secret of an external account may lapse before the first order. Updates its contact
+    /// addresses if the configured ones have changed (RFC 8555 §7.3.2).
+    pub(crate) async fn update_account(&self, authority: Authority) -> Result<(), Failure> {
         let fleet = self.replica.fleet();
         let Some(issuer) = &issuer_of(&fleet, authority) else { return Ok(()) };
-        let desired = contact_urls(&issuer.settings);
-        if load_account(&self.replica.credentials, &fleet, issuer, authority)?
-            .is_none_or(|stored| stored.contact.unwrap_or_default() == desired)
-        {
+        let Some(stored) = load_account(&self.replica.credentials, &fleet, issuer, authority)? else {
+            return self.existing_or_new_account(authority).await.map(drop);
+        };
+        if stored.contact.unwrap_or_default() == contact_urls(&issuer.settings) {
             return Ok(());
         }
         let Some(session) = self.existing_account(authority).await? else { return Ok(()) };

@@ -14,6 +14,10 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, h
 use http_body_util::Full;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep_until},
+};
 use tokio_rustls::TlsConnector;
 
 use super::failure::{detail, kind, sanitize_line};
@@ -31,10 +35,18 @@ const POLL_DELAY_MAX: Duration = Duration::from_secs(30);
 /// document.
 const EXCERPT_CHARACTERS_MAX: usize = 120;
 
+/// Let's Encrypt allows 20 requests a second for a nonce, which is the lowest of its limits for the requests of an order.
+const NONCE_INTERVAL: Duration = Duration::from_millis(60);
+
+/// Spaces the requests for a nonce, with which each order begins.
+#[derive(Clone, Default)]
+pub(super) struct Pacer(Arc<Mutex<Option<Instant>>>);
+
 /// An HTTPS client for ACME that opens a new connection for each request. Obtaining a certificate takes only about ten
 /// requests.
 pub(super) struct HttpsTransport {
     pub(super) tls: Arc<ClientConfig>,
+    pub(super) pacer: Pacer,
 }
 
 /// An ACME server response that is treated as an error: it has an error status, or a success status with an HTML body.
@@ -48,13 +60,26 @@ pub(super) struct HttpError {
     pub(super) excerpt: String,
 }
 
+impl Pacer {
+    async fn wait(&self) {
+        let mut next = self.0.lock().await;
+        if let Some(next) = *next {
+            sleep_until(next).await;
+        }
+        *next = Some(Instant::now() + NONCE_INTERVAL);
+    }
+}
+
 impl HttpClient for HttpsTransport {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let tls = self.tls.clone();
+        let (tls, pacer) = (self.tls.clone(), self.pacer.clone());
         Box::pin(async move {
+            if request.method() == Method::HEAD {
+                pacer.wait().await;
+            }
             let (url, is_get) = (request.uri().to_string(), request.method() == Method::GET);
             let failed =
                 |cause: &dyn fmt::Display| Error::Other(format!("failed to request {url}: {cause}").into());
@@ -155,6 +180,19 @@ mod tests {
         let order = r#"{"status":"invalid","authorizations":null,"finalize":"https://ca.test/1"}"#;
         serde_json::from_slice::<instant_acme::OrderState>(&with_empty_lists(order.into())).unwrap();
         assert_eq!(with_empty_lists("-----BEGIN".into()), "-----BEGIN");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn orders_that_start_together_stay_below_twenty_nonces_a_second() {
+        let (pacer, start) = (Pacer::default(), Instant::now());
+        let times = futures_util::future::join_all((0..24).map(async |_| {
+            pacer.wait().await;
+            start.elapsed()
+        }));
+        let times = times.await;
+        assert!(
+            times[0].is_zero() && times.is_sorted_by(|one, next| *one + Duration::from_millis(50) <= *next)
+        );
     }
 
     #[test]

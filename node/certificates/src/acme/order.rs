@@ -45,7 +45,10 @@ impl AcmeClient {
         let (failure, has_account) = match self.existing_or_new_account(authority).await {
             Err(failure) => (failure, false),
             Ok(session) => match self.obtain(&session, subject, &mut is_created).await {
-                Ok(()) => return Attempt::Ordered,
+                Ok(()) => {
+                    self.forget_failure(before.open.as_ref()).await;
+                    return Attempt::Ordered;
+                }
                 Err(failure) => (self.check_account(&session, failure).await, true),
             },
         };
@@ -58,8 +61,8 @@ impl AcmeClient {
         let (fleet, order, now) = (self.replica.fleet(), self.order_state(subject), self.replica.now());
         let has_two = issuer_of(&fleet, Authority::Fallback).is_some();
         let plan::Retry { after, ends_order } = match is_created {
-            true => plan::retry_open(&failure, &order, has_two, now),
-            false => plan::retry_refused(&failure, &order, is_domain, has_two.then_some(authority), now),
+            true => plan::retry_open(&failure, &order, self.failing_for(order.open.as_ref()).await, has_two),
+            false => plan::retry_refused(&failure, &order, is_domain, has_two.then_some(authority)),
         };
         let is_abandoned = issuer_of(&fleet, authority).is_none() && order.open.is_some();
         let ends = ends_order || is_abandoned || plan::ends_resumed_order(&failure, &before);
@@ -68,6 +71,7 @@ impl AcmeClient {
         warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
         if let Some(open) = order.open.as_ref().filter(|_| ends) {
             self.unset_record(host, open).await;
+            self.forget_failure(Some(open)).await;
         }
         let (host, problem, not_before) = (host.to_owned(), failure.message.clone(), later(now, after));
         let change = match subject {
@@ -84,6 +88,18 @@ impl AcmeClient {
         if is_created { Attempt::Interrupted(failure) } else { Attempt::Refused(failure) }
     }
 
+    /// The failures in the record of the host may be those of earlier orders.
+    async fn failing_for(&self, order: Option<&OpenOrder>) -> Duration {
+        let Some(order) = order else { return Duration::ZERO };
+        self.failing_since.lock().await.entry(order.url.clone()).or_insert_with(Instant::now).elapsed()
+    }
+
+    async fn forget_failure(&self, order: Option<&OpenOrder>) {
+        if let Some(order) = order {
+            self.failing_since.lock().await.remove(&order.url);
+        }
+    }
+
     async fn obtain(
         &self,
         session: &AccountSession,
@@ -91,16 +107,19 @@ impl AcmeClient {
         is_created: &mut bool,
     ) -> Result<(), Failure> {
         let host = subject.host();
-        let open = match self.order_state(subject).open {
-            Some(open) => open,
+        let (mut order, open) = match self.order_state(subject).open {
+            Some(open) => {
+                let order = session.account.order(open.url.clone()).await;
+                (order.map_err(|error| Failure::from_acme_error(&open.url, error))?, open)
+            }
             None => {
-                let order = self.new_order(session, subject).await?;
+                let mut order = self.new_order(session, subject).await?;
                 *is_created = true;
-                self.start_order(session, subject, order).await?
+                let open = self.start_order(session, subject, &mut order).await?;
+                (order, open)
             }
         };
         let failed = |error| Failure::from_acme_error(&open.url, error);
-        let mut order = session.account.order(open.url.clone()).await.map_err(failed)?;
         if order.state().status == OrderStatus::Pending {
             self.request_validation(&mut order, &open, session.settings(), host).await?;
             await_validation(&mut order, &POLL_POLICY).await?;
@@ -184,10 +203,10 @@ impl AcmeClient {
         &self,
         session: &AccountSession,
         subject: Subject<'_>,
-        mut order: Order,
+        order: &mut Order,
     ) -> Result<OpenOrder, Failure> {
         let challenge = self
-            .choose_challenge(&mut order, session.settings(), subject)
+            .choose_challenge(order, session.settings(), subject)
             .await
             .map_err(Failure::for_unstored_order)?;
         let algorithm = match session.settings().key {

@@ -119,14 +119,9 @@ fn the_fallback_gets_what_the_first_ca_cannot_take() {
 }
 
 #[test]
-fn a_ca_that_fails_after_creating_an_order_loses_it_and_the_next_to_the_fallback() {
+fn a_ca_that_fails_after_creating_an_order_loses_the_next_to_the_fallback() {
     let (mut ledger, now) = (ledger("fallback.directory = 'https://two.example/dir'"), Timestamp(0));
     let failure = Failure::new(Cause::Temporary, "finalize returned 500");
-    let ends = |problem: Option<&str>| {
-        let order = flotilla_raft_store::Order { problem: problem.map(str::to_owned), ..Default::default() };
-        crate::plan::retry_open(&failure, &order, true, now).ends_order
-    };
-    assert_eq!((ends(None), ends(Some("finalize returned 500"))), (false, true));
     let ticket = ledger.take(first("a.test"), now).unwrap();
     ledger.settle(ticket, "a.test", &Attempt::Interrupted(failure.clone()), true, now);
     let ticket = ledger.take(first("b.test"), now).unwrap();
@@ -152,6 +147,18 @@ fn the_limit_of_a_parent_domain_is_known_for_its_siblings() {
 }
 
 #[test]
+fn the_limit_of_a_name_does_not_pause_its_subdomains() {
+    for detail in
+        ["too many certificates for this exact set", "too many failed authorizations for \"shop.test\""]
+    {
+        let mut ledger = ledger("");
+        refuse(&mut ledger, "shop.test", Cause::RateLimited, detail, 60);
+        let is_paused = |host| ledger.take(first(host), Timestamp(0)).is_err();
+        assert_eq!(["shop.test", "api.shop.test", "*.shop.test"].map(is_paused), [true, false, false]);
+    }
+}
+
+#[test]
 fn a_suspended_account_pauses_its_ca() {
     let mut ledger = ledger("");
     refuse(&mut ledger, "a.test", Cause::Unauthorized, "account is suspended", 60);
@@ -174,9 +181,9 @@ fn a_retry_after_keeps_a_host_only_from_the_ca_that_sent_it() {
                 retry_after: Some(Duration::from_secs(86_400)),
             };
             let (retry, attempt) = match is_open {
-                true => (retry_open(&failure, &order, true, now), Attempt::Interrupted(failure)),
+                true => (retry_open(&failure, &order, Duration::ZERO, true), Attempt::Interrupted(failure)),
                 false => (
-                    retry_refused(&failure, &order, false, Some(ticket.authority), now),
+                    retry_refused(&failure, &order, false, Some(ticket.authority)),
                     Attempt::Refused(failure),
                 ),
             };

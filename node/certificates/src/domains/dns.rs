@@ -8,7 +8,7 @@ use flotilla_raft_store::{Dns, DnsMismatch, Domain, DomainChange};
 use flotilla_spec::DnsTarget;
 use futures_util::future::{join, join_all};
 
-use super::Policy;
+use super::{Policy, Progress, lock};
 
 const ALIASES_MAX: usize = 4;
 const ADDRESSES_LISTED_MAX: usize = 4;
@@ -24,7 +24,12 @@ pub(super) enum Finding {
     UnresolvedTarget(String),
 }
 
-pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -> Finding {
+pub(super) async fn check(
+    probe: &DnsProbe,
+    progress: &Progress,
+    host: &str,
+    targets: &[DnsTarget],
+) -> Finding {
     let names = Vec::from_iter(targets.iter().filter_map(|target| match target {
         DnsTarget::Name(name) => Some(name),
         DnsTarget::Network(_) => None,
@@ -34,6 +39,9 @@ pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -
         result => result.map_err(|error| format!("failed to resolve {name}: {error}")),
     };
     let (found, resolved) = join(probe.addresses(host), join_all(names.iter().map(of_name))).await;
+    let answered =
+        names.iter().zip(&resolved).filter_map(|(name, it)| Some(((*name).clone(), it.clone().ok()?)));
+    lock(&progress.resolved).extend(answered);
     let own_fault = resolved.iter().find_map(|result| result.as_ref().err());
     let own_fault = own_fault.cloned().map(Finding::UnresolvedTarget);
     let found = match found {

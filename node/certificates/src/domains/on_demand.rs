@@ -1,17 +1,18 @@
-//! Adds the domains that handshakes ask for, if their app approves them.
+//! Answers the first visitor of a name: adds it as a domain if its app approves it, and checks its DNS records at once.
 //!
 //! Each node filters the names, and sends the rest to the leader. The leader calls the app's `ask` endpoint and adds the
 //! record. From there on it is a domain like any other.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    ops::ControlFlow::{self, Break, Continue},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use flotilla_api::v1::{AskDomainRequest, peer_domains_client::PeerDomainsClient};
+use flotilla_api::v1::{AskDomainReply, AskDomainRequest, peer_domains_client::PeerDomainsClient};
 use flotilla_node_core::{
     host::{blocking::in_place, http_client::Remote},
     raft::{peer::channel::PeerChannel, replica::Replica},
@@ -40,6 +41,8 @@ use super::{
     default_apps::DefaultApps,
     gate::{Gate, Recent},
     is_stuck, lock, spec_of,
+    tasks::check_dns,
+    waits_for_dns,
 };
 use crate::acme::propose_change;
 
@@ -51,6 +54,8 @@ const QUEUED_MAX: usize = 1_024;
 const PENDING_MAX: usize = 1_000;
 const REFUSAL_KEPT: Duration = Duration::from_secs(60);
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
+/// Visitors of a domain whose records are wrong cause one check in this time on each node.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TICK: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(3600);
 const PROBE_INTERVAL_WITH_FAULT: Duration = Duration::from_secs(30);
@@ -68,8 +73,25 @@ pub struct OnDemand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Added,
+    /// It is a domain, but its records lead elsewhere.
+    WaitsForDns,
     Refused,
     Failed,
+}
+
+/// What the leader is asked about a name. Each kind has its own rate limits.
+#[derive(Clone, Copy)]
+enum Question {
+    Approval,
+    Dns,
+}
+
+#[derive(Default)]
+struct Limits {
+    approvals: Gate,
+    dns_checks: Gate,
+    /// The domains whose records were just found to be wrong.
+    checked: Recent,
 }
 
 impl OnDemand {
@@ -100,7 +122,7 @@ impl OnDemand {
     /// Runs on the leader. The first of `apps` that approves the name gets it.
     pub async fn decide(&self, host: &str, mut apps: Vec<AppName>) -> Verdict {
         if self.replica.fleet().domains.get(host).is_some() {
-            return Verdict::Added;
+            return self.check_domain(host).await;
         }
         let faults = self.progress.ask_faults();
         apps.sort_by_key(|app| {
@@ -112,7 +134,7 @@ impl OnDemand {
                 continue;
             }
             match self.add_if_approved(host, &app).await {
-                Ok(true) => return Verdict::Added,
+                Ok(true) => return self.check_domain(host).await,
                 Ok(false) => lock(&self.refusals).insert((app.as_str(), host), Instant::now() + REFUSAL_KEPT),
                 Err(error) => {
                     debug!(%app, host, error = format!("{error:#}"), "failed to add a domain on demand");
@@ -123,29 +145,48 @@ impl OnDemand {
         verdict
     }
 
+    async fn check_domain(&self, host: &str) -> Verdict {
+        let is_waiting =
+            |fleet: Arc<Fleet>| fleet.domains.get(host).is_some_and(|it| waits_for_dns(&fleet, it));
+        if !is_waiting(self.replica.fleet()) {
+            return Verdict::Added;
+        }
+        match check_dns(&self.replica, &self.progress, host).await {
+            Ok(true) => Verdict::Added,
+            Ok(false) => Verdict::WaitsForDns,
+            Err(_) => Verdict::Failed,
+        }
+    }
+
     async fn filter(
         self: &Arc<Self>,
         mut demands: mpsc::Receiver<(Demand, oneshot::Sender<bool>)>,
     ) -> anyhow::Result<()> {
-        let (mut gate, mut questions) = (Gate::default(), JoinSet::new());
+        let (mut limits, mut questions) = (Limits::default(), JoinSet::new());
         let mut waiting = HashMap::<String, Vec<oneshot::Sender<bool>>>::new();
         loop {
             // Cancel-safe: the channel and the set keep their items.
             tokio::select! {
                 Some((demand, reply)) = demands.recv() => match waiting.get_mut(&demand.host) {
                     Some(replies) => replies.push(reply),
-                    None => match self.screen(&demand, &mut gate) {
-                        Some(is_coming) => drop(reply.send(is_coming)),
-                        None => {
+                    None => match self.screen(&demand, &mut limits) {
+                        Break(is_coming) => drop(reply.send(is_coming)),
+                        Continue(question) => {
                             waiting.insert(demand.host.clone(), vec![reply]);
                             let this = self.clone();
-                            questions.spawn(async move { (this.ask_leader(&demand).await, demand) });
+                            questions.spawn(async move { (question, this.ask_leader(&demand).await, demand) });
                         }
                     },
                 },
                 Some(done) = questions.join_next() => {
-                    let (verdict, demand) = done?;
-                    self.remember(verdict, &demand, &mut gate);
+                    let (question, verdict, demand) = done?;
+                    match question {
+                        Question::Approval => self.remember(verdict, &demand, &mut limits.approvals),
+                        Question::Dns if verdict == Verdict::Added => {
+                            limits.dns_checks.approve(&demand.host, demand.client, Instant::now());
+                        }
+                        Question::Dns => limits.checked.insert(&demand.host, Instant::now() + RECHECK_INTERVAL),
+                    }
                     for reply in waiting.remove(&demand.host).unwrap_or_default() {
                         let _timed_out = reply.send(verdict == Verdict::Added);
                     }
@@ -155,35 +196,46 @@ impl OnDemand {
         }
     }
 
-    /// Returns whether a certificate is on its way, if that needs no question.
-    fn screen(&self, Demand { host, apps, client }: &Demand, gate: &mut Gate) -> Option<bool> {
+    /// Breaks with whether a certificate is on its way, if that needs no question.
+    fn screen(
+        &self,
+        Demand { host, apps, client }: &Demand,
+        limits: &mut Limits,
+    ) -> ControlFlow<bool, Question> {
         let (fleet, now) = (self.replica.fleet(), Instant::now());
         let has_leader =
             self.replica.leader().is_some_and(|it| it != self.replica.me() || self.replica.has_quorum());
         let nodes = u32::try_from(fleet.current_members().count()).unwrap_or(u32::MAX);
         let result = match fleet.domains.get(host) {
-            Some(_) => return Some(has_leader),
+            Some(domain) if !has_leader || !waits_for_dns(&fleet, domain) => return Break(has_leader),
+            Some(_)
+                if limits.checked.contains(host, now)
+                    || !limits.dns_checks.admits(host, *client, nodes, now) =>
+            {
+                return Break(false);
+            }
+            Some(_) => return Continue(Question::Dns),
             None if !has_leader => "failed",
             None if parse_domain(host).is_err() => "cached",
             None if apps.iter().all(|app| lock(&self.refusals).contains((&**app, host.as_str()), now)) => {
                 "cached"
             }
-            None if !gate.admits(host, *client, nodes, now) => "limited",
-            None => return None,
+            None if !limits.approvals.admits(host, *client, nodes, now) => "limited",
+            None => return Continue(Question::Approval),
         };
         record_domain_question(result);
-        Some(false)
+        Break(false)
     }
 
     fn remember(&self, verdict: Verdict, Demand { host, apps, client }: &Demand, gate: &mut Gate) {
         let (result, kept) = match verdict {
-            Verdict::Added => ("added", Duration::ZERO),
+            Verdict::Added | Verdict::WaitsForDns => ("added", Duration::ZERO),
             Verdict::Refused => ("refused", REFUSAL_KEPT),
             Verdict::Failed => ("failed", FAILURE_KEPT),
         };
         record_domain_question(result);
         let (mut refusals, now) = (lock(&self.refusals), Instant::now());
-        if verdict == Verdict::Added {
+        if kept.is_zero() {
             return gate.approve(host, *client, now);
         }
         for key in apps.iter().map(|app| (&**app, host.as_str())) {
@@ -207,7 +259,11 @@ impl OnDemand {
                 PeerDomainsClient::new(self.replica.peers.channel(leader, PeerChannel::Forwarded).ok()?);
             let reply =
                 client.ask_domain(AskDomainRequest { envelope, host: host.clone(), apps }).await.ok()?;
-            Some(if reply.get_ref().added { Verdict::Added } else { Verdict::Refused })
+            Some(match reply.into_inner() {
+                AskDomainReply { added: false, .. } => Verdict::Refused,
+                AskDomainReply { waits_for_dns: true, .. } => Verdict::WaitsForDns,
+                AskDomainReply { .. } => Verdict::Added,
+            })
         };
         timeout(LEADER_TIMEOUT, call).await.ok().flatten().unwrap_or(Verdict::Failed)
     }

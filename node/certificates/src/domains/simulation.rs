@@ -172,7 +172,7 @@ impl World {
         };
         let (order, one_of_two) =
             (domain.order.clone().unwrap_or_default(), self.scenario.has_fallback.then_some(authority));
-        let retry = plan::retry_refused(&failure, &order, true, one_of_two, Timestamp(now));
+        let retry = plan::retry_refused(&failure, &order, true, one_of_two);
         let (host, problem, not_before) =
             (host.to_owned(), failure.message.clone(), later(Timestamp(now), retry.after));
         self.apply(DomainChange::FailOrder { host, problem, not_before, ends: retry.ends_order });

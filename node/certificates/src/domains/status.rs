@@ -1,6 +1,6 @@
 //! Describes domains for the API and for the fleet's health. Performs no I/O.
 
-use std::{borrow::Cow, collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, time::Duration};
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
@@ -13,7 +13,7 @@ use flotilla_spec::{AppName, DnsTarget};
 
 use super::{
     super::budget::paused_name,
-    AskFaults, OrderQueue, Policy, Progress, problem_of,
+    AskFaults, OrderQueue, Policy, Progress, lock, problem_of,
     schedule::{next_dns_check, not_before, renewal_due},
     state_of,
 };
@@ -26,6 +26,7 @@ pub struct Survey<'a> {
     policies: BTreeMap<&'a AppName, Option<Policy>>,
     now: ClockReadings,
     queue: OrderQueue,
+    resolved: BTreeMap<String, Vec<IpAddr>>,
 }
 
 #[derive(Default)]
@@ -50,6 +51,7 @@ impl<'a> Survey<'a> {
             policies,
             now: ClockReadings { fleet: now, wall: fleet.wall_time(now) },
             queue: progress.queue(),
+            resolved: lock(&progress.resolved).clone(),
         }
     }
 
@@ -87,7 +89,7 @@ impl<'a> Survey<'a> {
         };
         let paused = paused_name(&self.fleet.issuance.budgets, host, self.now.fleet);
         let paused = paused.filter(|_| state == DomainState::Ordering && !is_open(domain));
-        let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
+        let records = policy.map(|policy| records(host, &policy.targets, &self.resolved)).unwrap_or_default();
         let next_try = match (&domain.dns, certificate.zip(policy.and_then(|it| it.origin))) {
             (Dns::Differs { since, .. }, _) if state == DomainState::WaitingForDns => {
                 Some(next_dns_check(*since, self.now.fleet))
@@ -260,24 +262,51 @@ pub fn ask_problems(faults: BTreeMap<AppName, AskFaults>) -> impl Iterator<Item 
     })
 }
 
-/// The CNAME record comes first. The addresses are the alternative, which the apex of a zone needs.
-fn records(host: &str, targets: &[DnsTarget]) -> Vec<v1::DnsRecord> {
+/// The CNAME record comes first, and the addresses are the alternative. An apex can have no CNAME (RFC 1034 §3.6.2).
+fn records(
+    host: &str,
+    targets: &[DnsTarget],
+    resolved: &BTreeMap<String, Vec<IpAddr>>,
+) -> Vec<v1::DnsRecord> {
     let record =
         |kind: &str, value: String| v1::DnsRecord { name: host.to_owned(), r#type: kind.to_owned(), value };
-    let alias = targets.iter().find_map(|target| match target {
-        DnsTarget::Name(name) => Some(record("CNAME", name.clone())),
+    let name = targets.iter().find_map(|target| match target {
+        DnsTarget::Name(name) => Some(name),
         DnsTarget::Network(_) => None,
     });
-    let addresses = targets.iter().filter_map(|target| match target {
-        DnsTarget::Network(one) if one.prefix_len() == one.max_prefix_len() => {
-            Some(record(if one.addr().is_ipv4() { "A" } else { "AAAA" }, one.addr().to_string()))
-        }
+    let mut addresses = Vec::from_iter(targets.iter().filter_map(|target| match target {
+        DnsTarget::Network(one) if one.prefix_len() == one.max_prefix_len() => Some(one.addr()),
         DnsTarget::Network(_) | DnsTarget::Name(_) => None,
-    });
+    }));
+    let is_apex = psl::domain_str(host) == Some(host);
+    if is_apex && addresses.is_empty() {
+        addresses.extend(name.and_then(|name| resolved.get(name)).into_iter().flatten());
+    }
+    let alias = name.filter(|_| !is_apex || addresses.is_empty());
+    let alias = alias.map(|name| record(if is_apex { "ALIAS" } else { "CNAME" }, name.clone()));
+    let addresses =
+        addresses.iter().map(|ip| record(if ip.is_ipv4() { "A" } else { "AAAA" }, ip.to_string()));
     alias.into_iter().chain(addresses).collect()
 }
 
 fn rounded_up(duration: Duration) -> Duration {
     let unit = if duration.as_secs() < 24 * 3600 { 60 } else { 3600 };
     Duration::from_secs((duration.as_secs() + 1).next_multiple_of(unit))
+}
+
+#[test]
+fn an_apex_is_told_addresses_and_no_cname() {
+    let (name, address) = (DnsTarget::Name("edge.test".to_owned()), IpAddr::from([192, 0, 2, 1]));
+    let targets = [name, DnsTarget::Network(address.into())];
+    let resolved = [("edge.test".to_owned(), vec![[192, 0, 2, 9].into()])].into();
+    for (host, targets, resolved, expected) in [
+        ("www.shop.co.uk", &targets[..], &resolved, "CNAME edge.test, A 192.0.2.1"),
+        ("shop.co.uk", &targets[..], &resolved, "A 192.0.2.1"),
+        ("shop.com", &targets[..1], &resolved, "A 192.0.2.9"),
+        ("shop.com", &targets[..1], &BTreeMap::new(), "ALIAS edge.test"),
+    ] {
+        let told =
+            records(host, targets, resolved).into_iter().map(|it| format!("{} {}", it.r#type, it.value));
+        assert_eq!(Vec::from_iter(told).join(", "), expected, "{host}");
+    }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use flotilla_node_core::raft::replica::Replica;
 use flotilla_proxy::{certificate::CertificateInfo, upstream::DnsProbe};
 use flotilla_raft_store::{Blob, DomainCertificate, DomainChange, IssuerChain};
 
-use super::{Policy, dns, schedule::Job};
+use super::{Policy, Progress, dns, schedule::Job};
 use crate::{
     acme::{AcmeClient, Subject, propose_change},
     budget::Attempt,
@@ -18,13 +19,15 @@ use crate::{
 pub(crate) async fn run(client: &AcmeClient, job: &Job) -> anyhow::Result<Attempt> {
     let (replica, fleet) = (&client.replica, client.replica.fleet());
     let change = match job {
-        Job::CheckDns(host) => return check_dns(client, host).await.map(|_| Attempt::Skipped),
+        Job::CheckDns(host) => {
+            return check_dns(replica, &client.progress, host).await.map(|_| Attempt::Skipped);
+        }
         Job::Order(host, ticket) => {
             let subject = Subject::Domain(host);
             let is_open = subject.order(&fleet).is_some_and(|order| order.open.is_some());
             drop(fleet);
             // The last check may be a day old.
-            return Ok(match is_open || check_dns(client, host).await? {
+            return Ok(match is_open || check_dns(replica, &client.progress, host).await? {
                 true => Box::pin(client.order(subject, ticket.authority)).await,
                 false => Attempt::Skipped,
             });
@@ -84,18 +87,19 @@ pub(crate) fn certificate(
 }
 
 /// Records the result, and returns whether a certificate may be ordered.
-async fn check_dns(client: &AcmeClient, host: &str) -> anyhow::Result<bool> {
-    let fleet = client.replica.fleet();
+pub(super) async fn check_dns(replica: &Replica, progress: &Progress, host: &str) -> anyhow::Result<bool> {
+    let fleet = replica.fleet();
     let Some(policy) = fleet.domains.get(host).and_then(|domain| Policy::of(&fleet, &domain.app)) else {
         return Ok(false);
     };
     let servers = fleet.issuer.as_ref().map(|issuer| issuer.settings.dns_server_addresses());
     drop(fleet);
-    let finding = dns::check(&DnsProbe::new(servers.unwrap_or_default()).await, host, &policy.targets).await;
-    let Some(domain) = client.replica.fleet().domains.get(host).cloned() else { return Ok(false) };
+    let finding =
+        dns::check(&DnsProbe::new(servers.unwrap_or_default()).await, progress, host, &policy.targets).await;
+    let Some(domain) = replica.fleet().domains.get(host).cloned() else { return Ok(false) };
     let (may_order, change) = finding.apply_to(host, &domain, &policy);
     if let Some(change) = change {
-        propose_change(&client.replica, change.into()).await?;
+        propose_change(replica, change.into()).await?;
     }
     Ok(may_order)
 }

@@ -230,7 +230,7 @@ fn a_temporary_failure_before_the_order_is_stored_gets_the_full_backoff() {
     for (failures, minutes) in [(0, 1), (1, 5), (2, 15)] {
         let order = Order { failures, ..Order::default() };
         let expected = Retry { after: Duration::from_secs(60 * minutes), ends_order: true };
-        assert_eq!(retry(&failure.clone().for_unstored_order(), &order, Timestamp(0)), expected);
+        assert_eq!(retry(&failure.clone().for_unstored_order(), &order), expected);
     }
     let account = Failure { cause: Cause::Unauthorized, ..failure };
     assert_eq!(account.clone().for_unstored_order(), account);
@@ -279,15 +279,6 @@ fn renewals_are_spread_out() {
 fn a_failure_is_retried_after_its_backoff_or_the_retry_after_of_the_ca() {
     for (cause, retry_after, order, seconds, ends_order) in [
         (Cause::Temporary, None, open_order(), 10, false),
-        (Cause::Temporary, None, Order { first_failed_at: Some(Timestamp(1)), ..open_order() }, 10, false),
-        (Cause::Temporary, None, Order { first_failed_at: Some(Timestamp(0)), ..open_order() }, 60, true),
-        (
-            Cause::Temporary,
-            None,
-            Order { first_failed_at: Some(Timestamp(0)), ..Order::default() },
-            10,
-            false,
-        ),
         (Cause::Temporary, Some(600), open_order(), 600, false),
         (Cause::RateLimited, Some(7200), open_order(), 7200, false),
         (Cause::RateLimited, Some(u64::MAX), Order::default(), 7 * 24 * 3600, true),
@@ -303,13 +294,27 @@ fn a_failure_is_retried_after_its_backoff_or_the_retry_after_of_the_ca() {
             retry_after: retry_after.map(Duration::from_secs),
         };
         assert_eq!(
-            retry(&failure, &order, Timestamp(HOUR_MS)),
+            retry(&failure, &order),
             Retry { after: Duration::from_secs(seconds), ends_order },
             "{failure:?}"
         );
     }
     let five_orders: u64 = (1..=5).map(|failures| backoff(failures).as_secs()).sum();
     assert!(five_orders >= 3600, "a sixth failure within an hour would be rate limited");
+}
+
+#[test]
+fn an_open_order_is_continued_for_an_hour_whatever_earlier_orders_have_left() {
+    let (failure, problem) = (Failure::new(Cause::Temporary, "502"), Some("the first CA is busy".to_owned()));
+    let after_others = Order { failures: 3, problem, first_failed_at: Some(Timestamp(0)), ..open_order() };
+    for (order, has_other) in
+        [open_order(), after_others].iter().flat_map(|order| [(order, false), (order, true)])
+    {
+        let ends = |minutes: u64| {
+            retry_open(&failure, order, Duration::from_secs(60 * minutes), has_other).ends_order
+        };
+        assert_eq!([0, 59, 60].map(ends), [false, false, true]);
+    }
 }
 
 #[test]

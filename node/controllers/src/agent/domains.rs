@@ -11,7 +11,7 @@ use flotilla_spec::AppName;
 use tracing::error;
 
 use crate::{
-    certificates::domains::{is_stuck, origin_of_certificate},
+    certificates::domains::{is_settled, origin_of_certificate},
     security::{DataKey, DecryptedSecrets, app_certificates::kind_of, teams::allows_certificate_file},
 };
 
@@ -96,7 +96,7 @@ impl DomainRecords for Records {
     }
 
     fn is_settled(&self, host: &str) -> bool {
-        self.domains.get(host).is_some_and(|domain| domain.certificate.is_some() || is_stuck(domain))
+        self.domains.get(host).is_some_and(|domain| is_settled(domain))
     }
 
     fn allows_file(&self, app: &AppName, name: &str) -> bool {

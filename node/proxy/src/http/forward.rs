@@ -399,7 +399,10 @@ pub(crate) async fn serve_request<C: Downstream>(
 ) -> KeepAlive {
     let worker_config = match connection.select_app(&bufs.request) {
         Ok(worker_config) => worker_config,
-        Err(close) => return KeepAlive::Close(close),
+        Err(close) => match box_cold(connection.select_app_on_demand(&bufs.request, close)).await {
+            Ok(worker_config) => worker_config,
+            Err(close) => return KeepAlive::Close(close),
+        },
     };
     if connection.needs_admission()
         && let Err(close) = box_cold(connection.admit(&worker_config)).await

@@ -1,9 +1,14 @@
 //! Finds the app of a request, and lets that app admit the connection.
 
-use std::{mem, rc::Rc, sync::atomic::Ordering::Relaxed};
+use std::{mem, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use flotilla_http::head::Head;
-use flotilla_rules::{fixed_response::FixedResponse, headers, virtual_hosts::PathError};
+use flotilla_rules::{
+    domains::{Demand, Domains},
+    fixed_response::FixedResponse,
+    headers,
+    virtual_hosts::PathError,
+};
 
 use super::connection::{CloseAction, Connection, Downstream};
 use crate::{
@@ -47,6 +52,30 @@ impl<C: Downstream> Connection<C> {
         self.apply_config(&worker_config);
         self.metrics.received_client.add(mem::take(&mut self.uncounted_bytes) as u64);
         Ok(worker_config)
+    }
+
+    /// Selects again after a visit without TLS has had the chance to add its host as a domain.
+    pub(super) async fn select_app_on_demand(
+        &mut self,
+        request: &Head,
+        refusal: CloseAction,
+    ) -> Result<Rc<WorkerConfig>, CloseAction> {
+        let is_unknown = |(domains, demand, _): &(Domains, Demand, _)| domains.app_of(&demand.host).is_none();
+        let is_unrouted =
+            matches!(self.listener.port.for_request(headers::host_of(request), request.path()), Ok(None));
+        let Some((domains, demand, wait)) = self.demand(request).filter(|it| is_unrouted && is_unknown(it))
+        else {
+            return Err(refusal);
+        };
+        let host = demand.host.clone();
+        domains.add(demand, wait).await;
+        if domains.app_of(&host).is_some() { self.select_app(request) } else { Err(refusal) }
+    }
+
+    /// With TLS, the handshake has made the demand.
+    fn demand(&self, request: &Head) -> Option<(Domains, Demand, Duration)> {
+        let host = self.listener.tls.is_none().then(|| headers::without_port(headers::host_of(request)))?;
+        self.listener.port.demand(host, self.client_info.peer_address().ip())
     }
 
     /// Whether the selected app has yet to admit the connection.
@@ -130,6 +159,11 @@ impl<C: Downstream> Connection<C> {
             worker_config.local.metrics.rejected_access.inc();
             worker_config.stats.iter().for_each(|stats| stats.record_refusal(Refusal::Ordered));
             return Err(self.refuse(&worker_config, FixedResponse::FORBIDDEN));
+        }
+        if worker_config.local.generation.config.ports.iter().any(|port| port.domains.is_some())
+            && let Some((domains, demand, _)) = self.demand(request)
+        {
+            domains.notify(demand);
         }
         self.listener.binding = binding;
         Ok(worker_config)

@@ -56,7 +56,7 @@ impl HostRouter {
             .map_or_else(|| self.find(&self.ownership.load(), host, None), |(app, _)| Ok(Some(app)))
     }
 
-    /// Decides whether a handshake waits for a certificate, and for how long at most.
+    /// Decides whether a visit asks for a domain or its certificate, and how long it waits at most.
     pub(crate) fn demand(&self, name: &str, client: IpAddr) -> Option<(Domains, Demand, Duration)> {
         self.apps.with_domains().next()?;
         let (mut lower, domains) = ([0; HOST_BYTES_MAX], self.ownership.load().domains.clone());
@@ -66,20 +66,22 @@ impl HostRouter {
             self.catch_all.as_ref().is_some_and(|other| other.id == app.id)
                 && !with_tls(app, |tls| tls.covers(host))
         };
-        let candidates = match (
-            self.find_for_handshake(host).ok()?.filter(|app| !is_only_default(app)),
-            domains.app_of(host),
-        ) {
-            (None, None) => Vec::from_iter(self.apps.with_domains()),
-            (Some(app), Some(owner))
-                if *app.app == *owner.as_str() && !with_tls(app, |tls| tls.covers(host)) =>
-            {
-                vec![app]
-            }
-            (Some(_) | None, _) => return None,
-        };
+        let owner = domains.app_of(host);
+        let candidates =
+            match (self.find_for_handshake(host).ok()?.filter(|app| !is_only_default(app)), &owner) {
+                (None, None) => Vec::from_iter(self.apps.with_domains()),
+                (Some(app), Some(owner))
+                    if *app.app == *owner.as_str() && !with_tls(app, |tls| tls.covers(host)) =>
+                {
+                    vec![app]
+                }
+                (Some(_) | None, _) => return None,
+            };
         let on_demand = |app: &Arc<PortBinding>| {
-            Some((Arc::clone(&app.app), with_tls(app, |tls| tls.config.on_demand_wait)?))
+            let active = app.active.load();
+            let mut ports = active.as_ref()?.generation.config.ports.iter();
+            let visit = ports.find_map(|port| port.domains.as_ref()?.first_visit)?;
+            (visit.adds_domain || owner.is_some()).then(|| (Arc::clone(&app.app), visit.wait))
         };
         let (apps, waits): (Vec<_>, Vec<_>) = candidates.into_iter().filter_map(on_demand).unzip();
         let wait = waits.into_iter().max()?;

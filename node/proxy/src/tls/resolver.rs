@@ -345,7 +345,11 @@ mod tests {
         let hosts = ["edge.test", "host.test"].map(str::to_owned).into();
         let config = TlsSettings {
             certificates: vec![CertificateSource::ByHost { store, request: Request::Any, hosts }],
-            domains: Some(AppDomains { all, app: flotilla_spec::AppName::parse("web").unwrap() }),
+            domains: Some(AppDomains {
+                all,
+                app: flotilla_spec::AppName::parse("web").unwrap(),
+                first_visit: None,
+            }),
             ..TlsSettings::default()
         };
         let mut resolver = Resolver::load(&config, None).unwrap();

@@ -5,7 +5,6 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use flotilla_net::{
@@ -15,7 +14,7 @@ use flotilla_net::{
 use flotilla_spec::{self as spec, AppSpec, Listen, ProxyMode, RedirectHttps, TlsVersion};
 
 use super::{NodeSettings, Protocol};
-use crate::domains::AppDomains;
+use crate::domains::{AppDomains, FirstVisit};
 
 /// A port that an app listens on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,8 +36,6 @@ pub struct TlsSettings {
     pub client_crl: Option<PathBuf>,
     /// Set if the fleet obtains certificates for them.
     pub domains: Option<AppDomains>,
-    /// How long a handshake waits for a domain's first certificate, if the app adds domains on demand.
-    pub on_demand_wait: Option<Duration>,
 }
 
 /// Location of certificates and their keys. Files are reloaded when they change.
@@ -173,23 +170,14 @@ impl TlsSettings {
         let [client_ca, client_crl] =
             [tls.client_ca.take(), tls.client_crl.take()].map(|name| Some(node.pem_file(&name?)));
         let domains = domains_of(app, listen, node);
-        let on_demand = app
-            .domains
-            .as_ref()
-            .filter(|table| table.ask.is_some() && domains.is_some() && request != Request::Any);
-        let on_demand_wait = on_demand.map(|table| table.wait);
-        Self {
-            spec: spec::Tls { http3: false, ..tls },
-            certificates,
-            client_ca,
-            client_crl,
-            domains,
-            on_demand_wait,
-        }
+        Self { spec: spec::Tls { http3: false, ..tls }, certificates, client_ca, client_crl, domains }
     }
 }
 
 fn domains_of(app: &AppSpec, listen: &Listen, node: &NodeSettings) -> Option<AppDomains> {
-    (app.domains.is_some() && !listen.hosts.is_empty())
-        .then(|| AppDomains { all: node.domains.clone(), app: app.name.clone() })
+    let table = app.domains.as_ref().filter(|_| !listen.hosts.is_empty())?;
+    let gets_certificates = app.listen.iter().flat_map(|one| &one.tls).any(|tls| tls.acme || tls.internal);
+    let first_visit =
+        gets_certificates.then(|| FirstVisit { wait: table.wait, adds_domain: table.ask.is_some() });
+    Some(AppDomains { all: node.domains.clone(), app: app.name.clone(), first_visit })
 }

@@ -16,10 +16,10 @@ pub struct CustomerDomains {
     /// Names, addresses or networks that a domain's DNS records must lead to; default with acme: the app's first host.
     #[setting(example = r#"["edge.shop.example", "203.0.113.7"]"#)]
     pub points_to: Vec<String>,
-    /// A handshake for an unknown name adds it if GET URL?domain=NAME returns a 2xx.
+    /// A visit to an unknown name adds it if GET URL?domain=NAME returns a 2xx.
     #[setting(example = r#""http://10.0.0.11:3000/allowed""#)]
     pub ask: Option<String>,
-    /// With ask, how long a handshake waits for its first certificate.
+    /// How long a handshake waits for a domain's first certificate.
     #[setting(default = secs(10), range = OFF..=secs(60))]
     pub wait: Duration,
 }

@@ -195,7 +195,10 @@ impl PeerDomains for peers::Service {
         let apps = apps.iter().map(|app| app_name(app)).collect::<Result<_, _>>()?;
         match self.shared.control_plane()?.on_demand.decide(&host, apps).await {
             Verdict::Failed => Err(Status::unavailable("failed to ask the app")),
-            verdict => Ok(Response::new(v1::AskDomainReply { added: verdict == Verdict::Added })),
+            verdict => Ok(Response::new(v1::AskDomainReply {
+                added: verdict != Verdict::Refused,
+                waits_for_dns: verdict == Verdict::WaitsForDns,
+            })),
         }
     }
 

@@ -90,7 +90,7 @@ const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_domain_questions_total",
                 &[("result", &["added", "refused", "cached", "limited", "failed"])],
-                "Handshakes for unknown names on ports with `domains.ask`; `cached` and `limited` ones cause no request",
+                "Visits to unknown names on ports with `domains.ask`; `cached` and `limited` ones cause no request",
             ),
             gauge(
                 "flotilla_raft_has_leader",

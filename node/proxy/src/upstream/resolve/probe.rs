@@ -1,4 +1,4 @@
-//! Looks up what the DNS says about a name, for a report. Nothing is cached, and no search list applies.
+//! Looks up what the DNS says about a name, for a report. Nothing is cached, and neither the search list nor `/etc/hosts` applies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,6 @@ use flotilla_net::dns::{
     files,
     resolv_conf::{ResolvConf, SystemConfig},
 };
-use flotilla_spec::Family;
 use hickory_proto::rr::{RData, RecordType};
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -18,7 +17,7 @@ pub struct DnsProbe {
 }
 
 impl DnsProbe {
-    /// Without `servers`, it uses `/etc/hosts` and `/etc/resolv.conf`.
+    /// Without `servers`, it uses those of `/etc/resolv.conf`.
     pub async fn new(servers: Vec<SocketAddr>) -> Self {
         let mut config = SystemConfig::default();
         match servers.is_empty() {
@@ -30,11 +29,8 @@ impl DnsProbe {
 
     /// Returns the sorted addresses, which are none if the name does not exist. An error means that there was no answer.
     pub async fn addresses(&self, name: &str) -> Result<Vec<IpAddr>, String> {
-        let mut addresses = self.config.hosts.find(name, Family::Any);
-        if addresses.is_empty() {
-            let records = self.records(name, &[RecordType::A, RecordType::AAAA]).await?;
-            addresses.extend(records.iter().filter_map(RData::ip_addr));
-        }
+        let records = self.records(name, &[RecordType::A, RecordType::AAAA]).await?;
+        let mut addresses = Vec::from_iter(records.iter().filter_map(RData::ip_addr));
         addresses.sort();
         Ok(addresses)
     }
