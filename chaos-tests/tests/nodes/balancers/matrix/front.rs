@@ -59,7 +59,9 @@ impl Front {
 
     /// Writes the configuration. Other tests run on the same machine, so it binds this test's address only.
     pub(super) async fn export(&self, fleet: &TestFleet) {
-        let text = fleet.cli(["balancer", "export", self.kind.name()]).await.assert_exit(0).stdout;
+        let register = if self.kind == Kind::ManagedHaproxy { &[][..] } else { &["--register", "edge"] };
+        let export = [&["balancer", "export", self.kind.name()], register].concat();
+        let text = fleet.cli(export).await.assert_exit(0).stdout;
         let address = self.address;
         let text = match self.kind {
             Kind::Haproxy | Kind::ManagedHaproxy => text
