@@ -127,6 +127,10 @@ impl AcmeClient {
         let created = builder.create(&new, settings.directory.clone(), external.as_ref()).await;
         let (account, credentials) =
             created.map_err(|error| Failure::from_acme_error(&settings.directory, error))?;
+        // A restore stores the settings first, and its account must not be replaced.
+        if let Some(restored) = self.load_session(&mut None, &self.replica.fleet(), authority).await? {
+            return Ok(restored);
+        }
         let credentials = serde_json::to_value(credentials).and_then(serde_json::from_value);
         let stored = StoredAccount {
             contact: Some(contact),
