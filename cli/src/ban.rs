@@ -95,6 +95,7 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     }
     let call = async |channel| restrictions(channel).add_bans(request.clone()).await;
     let changed = globals.majority_client().await.write(globals.request_timeout(), call).await?;
+    changed.warnings.iter().for_each(|warning| globals.output.eprint(&format!("warning: {warning}")));
     let banned = match &request.networks[..] {
         [network] => network
             .parse::<ipnet::IpNet>()

@@ -113,7 +113,9 @@ pub(crate) fn balancer(balancer: &Balancer) -> Value {
         }
         Some(Kind::Envoy(envoy)) => ("envoy", json!({ "port": envoy.port, "admin": envoy.admin })),
         Some(Kind::Nginx(nginx)) => ("nginx", json!({ "node": nginx.node })),
-        Some(Kind::Exported(file)) => ("exported", json!({ "udp": file.udp, "watched": file.watched })),
+        Some(Kind::Exported(file)) => {
+            ("exported", json!({ "udp": file.udp, "watched": file.watched, "ownHeaders": file.own_headers }))
+        }
         None => ("unknown", Value::Null),
     };
     object["labels"] = json!(balancer.labels);

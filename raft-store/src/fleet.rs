@@ -59,7 +59,7 @@ pub use amend::AppliedAs;
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};
 pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
-pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, ExportedFile, Haproxy};
+pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, Exported, ExportedFile, Haproxy};
 pub use certificate::{Certificate, CertificateChange, Origin, Root};
 pub use domain::{
     DOMAINS_MAX, Dns, DnsMismatch, Domain, DomainCertificate, DomainChange, DomainCounts, Domains,

@@ -43,7 +43,7 @@ pub(crate) struct Args {
     apps: Vec<String>,
     #[command(flatten)]
     front: super::FrontArgs,
-    /// Record the load balancer under this name, so that the fleet refuses changes that would not work behind it
+    /// Record the load balancer under this name, so that the fleet checks later changes against it
     #[arg(long, value_name = "NAME")]
     register: Option<String>,
     /// Print only the backends, upstreams or load assignments
@@ -164,11 +164,13 @@ async fn register(
             .code("E0321")
             .help(format!("use a different name, or run `flotilla balancer remove {name}`")));
     }
+    // Only HAProxy has the setting for PROXY headers in its servers.
+    let own_headers = export.servers_only && export.format() != Format::Haproxy;
     let balancer = Balancer {
         name: name.to_owned(),
         apps: export.apps.clone(),
         min_interval_ms: 0,
-        kind: Some(Kind::Exported(Exported { udp, watched: export.watch })),
+        kind: Some(Kind::Exported(Exported { udp, watched: export.watch, own_headers })),
         labels: export.labels.clone(),
         hide_clients: export.hide_clients,
     };

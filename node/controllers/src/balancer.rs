@@ -289,9 +289,7 @@ impl BalancerSync {
                 });
                 return std::future::pending().await;
             }
-            BalancerKind::AgentCheck { .. }
-            | BalancerKind::TcpCheck { .. }
-            | BalancerKind::Exported { .. } => {
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported(_) => {
                 self.state.statuses.update(&self.name, |status| status.health = Health::Polling);
                 return std::future::pending().await;
             }

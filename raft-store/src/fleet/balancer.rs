@@ -61,11 +61,16 @@ pub enum BalancerKind {
     /// An nginx whose upstreams `node` wrote until 0.5. The record stays until the operator removes it.
     Nginx { node: NodeId },
     /// A proxy that runs the file of `balancer export`.
-    Exported {
-        forwards_udp: bool,
-        /// `None` if a watch keeps the file up to date.
-        file: Option<ExportedFile>,
-    },
+    Exported(Exported),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exported {
+    pub forwards_udp: bool,
+    /// Whether the operator's own configuration decides which ports get PROXY headers.
+    pub has_own_headers: bool,
+    /// `None` if a watch keeps the file up to date.
+    pub file: Option<ExportedFile>,
 }
 
 /// What an exported file said when it was written.
@@ -73,8 +78,8 @@ pub enum BalancerKind {
 pub struct ExportedFile {
     /// The names of its nodes.
     pub nodes: BTreeSet<String>,
-    /// The TCP ports that get no PROXY header.
-    pub plain_ports: BTreeSet<u16>,
+    /// Its fixed TCP ports, each with whether it gets PROXY headers.
+    pub ports: BTreeMap<u16, bool>,
 }
 
 /// How to reach an HAProxy instance, and how its backends and servers are named.
@@ -154,9 +159,7 @@ impl Fleet {
                     check_word("the address of an admin interface", address)?;
                 }
             }
-            BalancerKind::AgentCheck { .. }
-            | BalancerKind::TcpCheck { .. }
-            | BalancerKind::Exported { .. } => {}
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported(_) => {}
         }
         match balancer.kind.port() {
             Some(port) => self.check_balancer_port(name, port),
@@ -226,9 +229,7 @@ impl BalancerKind {
     pub fn is_managed(&self) -> bool {
         match self {
             Self::Haproxy(_) | Self::Envoy { .. } => true,
-            Self::AgentCheck { .. } | Self::TcpCheck { .. } | Self::Nginx { .. } | Self::Exported { .. } => {
-                false
-            }
+            Self::AgentCheck { .. } | Self::TcpCheck { .. } | Self::Nginx { .. } | Self::Exported(_) => false,
         }
     }
 
@@ -237,13 +238,13 @@ impl BalancerKind {
     pub fn port(&self) -> Option<u16> {
         match self {
             Self::AgentCheck { port } | Self::TcpCheck { port, .. } | Self::Envoy { port, .. } => Some(*port),
-            Self::Haproxy(_) | Self::Nginx { .. } | Self::Exported { .. } => None,
+            Self::Haproxy(_) | Self::Nginx { .. } | Self::Exported(_) => None,
         }
     }
 
     /// Returns the file that the load balancer runs until it is exported again.
     pub fn file(&self) -> Option<&ExportedFile> {
-        if let Self::Exported { file, .. } = self { file.as_ref() } else { None }
+        if let Self::Exported(exported) = self { exported.file.as_ref() } else { None }
     }
 }
 

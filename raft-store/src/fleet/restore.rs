@@ -187,7 +187,7 @@ impl Balancer {
             BalancerKind::AgentCheck { .. }
             | BalancerKind::TcpCheck { .. }
             | BalancerKind::Envoy { .. }
-            | BalancerKind::Exported { .. } => None,
+            | BalancerKind::Exported(_) => None,
         }
     }
 
@@ -201,7 +201,7 @@ impl Balancer {
             BalancerKind::AgentCheck { .. }
             | BalancerKind::TcpCheck { .. }
             | BalancerKind::Envoy { .. }
-            | BalancerKind::Exported { .. } => {}
+            | BalancerKind::Exported(_) => {}
         }
         balancer
     }

@@ -61,9 +61,9 @@ fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
             }
             BalancerKind::Envoy { admin, .. } => admin.clone(),
             BalancerKind::Nginx { node } => node_address(node).into_iter().collect(),
-            BalancerKind::AgentCheck { .. }
-            | BalancerKind::TcpCheck { .. }
-            | BalancerKind::Exported { .. } => Vec::new(),
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported(_) => {
+                Vec::new()
+            }
         }
     };
     // A balancer that was restored as inactive may still have the nodes, and send them clients.

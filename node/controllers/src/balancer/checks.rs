@@ -91,7 +91,7 @@ impl Ports {
             let address = match settings.kind {
                 BalancerKind::Envoy { .. } => envoy::serve::address(config.cluster_listen, port),
                 BalancerKind::AgentCheck { .. }
-                | BalancerKind::Exported { .. }
+                | BalancerKind::Exported(_)
                 | BalancerKind::TcpCheck { .. }
                 | BalancerKind::Haproxy(_)
                 | BalancerKind::Nginx { .. } => traffic_address(config.traffic_address, port),
@@ -126,7 +126,7 @@ async fn serve(
             }
             Err(err) => Err(err),
         },
-        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Exported { .. } => return None,
+        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Exported(_) => return None,
     };
     result.err().map(|error| format!("failed to serve the port of balancer {name} on {address}: {error}"))
 }

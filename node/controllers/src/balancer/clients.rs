@@ -1,11 +1,11 @@
 //! Checks that the clients of an app arrive with their own addresses behind a load balancer that proxies. Performs no I/O.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeSet, net::SocketAddr};
 
-use flotilla_raft_store::{Balancer, BalancerKind, ExportedFile, Fleet};
+use flotilla_raft_store::{Balancer, BalancerKind, Exported, ExportedFile, Fleet, PortId};
 use flotilla_spec::{Access, AppSpec, Listen, Protocol, ProxyMode, RateKey};
 
-use super::{groups::Selection, hosts::spec_of};
+use super::{groups::Selection, hosts::spec_of, readiness::fixed_ports};
 
 /// What a load balancer forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,118 +14,178 @@ pub enum Transports {
     TcpAndUdp,
 }
 
-/// Fails if an export would hide the clients of one of its apps from a rule about addresses.
-pub fn check_export(fleet: &Fleet, selection: Selection<'_>, transports: Transports) -> Result<(), String> {
-    let mut specs = selected(fleet, selection);
-    specs.find_map(|spec| hidden_clients(&fleet.effective_spec(spec), transports)).map_or(Ok(()), Err)
+/// The ports of a load balancer. It forwards the clients of all their apps, also of those that it is not for.
+struct Ports<'a> {
+    fleet: &'a Fleet,
+    selection: Selection<'a>,
+    of_named_apps: BTreeSet<PortId>,
 }
 
-/// Fails if a registered load balancer cannot pass the clients of one of its apps as that needs it.
+/// A port on which the clients have the load balancer's address.
+struct Hidden {
+    port: PortId,
+    remedy: String,
+}
+
+/// Fails if an export would hide the clients of one of its ports from a rule about addresses.
+pub fn check_export(fleet: &Fleet, selection: Selection<'_>, transports: Transports) -> Result<(), String> {
+    let ports = Ports::new(fleet, selection);
+    let fault =
+        |spec: &AppSpec| blind_rule(spec, ports.listeners(spec).find_map(|one| hidden(one, transports))?);
+    ports.apps().find_map(|spec| fault(&fleet.effective_spec(spec))).map_or(Ok(()), Err)
+}
+
+/// Fails if a registered load balancer cannot pass the clients of one of its ports as an app needs it.
 pub(super) fn check_balancer(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
-    let mut specs = selected(fleet, Selection::of(balancer));
-    specs.find_map(|spec| fault(balancer, &fleet.effective_spec(spec))).map_or(Ok(()), Err)
+    let ports = Ports::new(fleet, Selection::of(balancer));
+    ports.apps().find_map(|spec| ports.fault(balancer, &fleet.effective_spec(spec))).map_or(Ok(()), Err)
 }
 
 /// Fails if an app would get such a fault with the effective spec `new`. One that it has in `fleet` blocks no change.
 pub fn check_change(fleet: &Fleet, new: &AppSpec) -> Result<(), String> {
-    for (name, balancer) in fleet.balancers.iter().filter(|(_, one)| Selection::of(one).has_app(&new.name)) {
-        let before = || fault(balancer, &fleet.effective_spec(spec_of(fleet, &new.name)?));
-        if let Some(fault) = fault(balancer, new).filter(|fault| before().as_ref() != Some(fault)) {
+    for (name, balancer) in &fleet.balancers {
+        let ports = Ports::new(fleet, Selection::of(balancer));
+        let old = || spec_of(fleet, &new.name).map(|spec| fleet.effective_spec(spec));
+        let is_new =
+            |fault: &String| old().and_then(|old| ports.fault(balancer, &old)).as_ref() != Some(fault);
+        if let Some(fault) = ports.fault(balancer, new).filter(is_new) {
             return Err(format!("balancer {name}: {fault}"));
         }
     }
     Ok(())
 }
 
-/// Describes the file that an export has now.
-pub(super) fn exported_file(fleet: &Fleet, selection: Selection<'_>) -> ExportedFile {
-    let members = fleet.current_members().filter(|(_, member)| selection.has_labels(member));
-    let listeners = selected(fleet, selection)
-        .flat_map(|spec| reachable(spec).map(|listen| fleet.effective_listener(&spec.name, listen)));
-    let plain =
-        listeners.filter(|listen| listen.has_fixed_tcp_port() && listen.proxy_protocol == ProxyMode::Off);
-    ExportedFile {
-        nodes: members.map(|(_, member)| member.name.clone()).collect(),
-        plain_ports: plain.map(|listen| listen.port).collect(),
-    }
-}
-
-fn selected<'a>(fleet: &'a Fleet, selection: Selection<'a>) -> impl Iterator<Item = &'a AppSpec> {
-    let specs =
-        fleet.apps.keys().filter(move |app| selection.has_app(app)).filter_map(|app| spec_of(fleet, app));
-    specs.filter(move |spec| {
-        fleet
-            .current_members()
-            .any(|(_, member)| selection.has_labels(member) && member.matches(&spec.placement))
+/// Says where a ban from `app`, or from all apps, misses the clients.
+pub fn ban_warning(fleet: &Fleet, app: Option<&str>) -> Option<String> {
+    fleet.balancers.iter().find_map(|(name, balancer)| {
+        let ports = Ports::new(fleet, Selection::of(balancer));
+        let mut specs = ports.apps().filter(|spec| app.is_none_or(|app| spec.name.as_str() == app));
+        let Hidden { port, remedy } = specs.find_map(|spec| {
+            ports.listeners(&fleet.effective_spec(spec)).find_map(|one| hidden_by(&balancer.kind, one))
+        })?;
+        Some(format!(
+            "bans miss the clients of balancer {name} on port {port}, who have its address: {remedy}"
+        ))
     })
 }
 
-fn fault(balancer: &Balancer, spec: &AppSpec) -> Option<String> {
-    let (transports, address) = match &balancer.kind {
-        BalancerKind::Haproxy(haproxy) => (Transports::Tcp, haproxy.address.parse::<SocketAddr>().ok()),
-        BalancerKind::AgentCheck { .. } | BalancerKind::Exported { forwards_udp: false, .. } => {
-            (Transports::Tcp, None)
+/// Describes the file that an export has now.
+pub(super) fn exported_file(fleet: &Fleet, selection: Selection<'_>) -> ExportedFile {
+    let members = fleet.current_members().filter(|(_, member)| selection.has_labels(member));
+    let ports = Ports::new(fleet, selection);
+    let listeners = ports
+        .apps()
+        .flat_map(|spec| ports.listeners(spec).map(|listen| fleet.effective_listener(&spec.name, listen)))
+        .filter(|listen| listen.has_fixed_tcp_port());
+    ExportedFile {
+        nodes: members.map(|(_, member)| member.name.clone()).collect(),
+        ports: listeners.map(|listen| (listen.port, listen.proxy_protocol != ProxyMode::Off)).collect(),
+    }
+}
+
+impl<'a> Ports<'a> {
+    fn new(fleet: &'a Fleet, selection: Selection<'a>) -> Self {
+        let named = selection.apps.iter().filter_map(|app| spec_of(fleet, app));
+        Self { fleet, selection, of_named_apps: named.flat_map(fixed_ports).collect() }
+    }
+
+    /// Returns the apps that may run on its nodes.
+    fn apps(&self) -> impl Iterator<Item = &'a AppSpec> {
+        let members = || self.fleet.current_members().filter(|(_, member)| self.selection.has_labels(member));
+        let specs = self.fleet.apps.keys().filter_map(|app| spec_of(self.fleet, app));
+        specs.filter(move |spec| members().any(|(_, member)| member.matches(&spec.placement)))
+    }
+
+    fn listeners<'s>(&self, spec: &'s AppSpec) -> impl Iterator<Item = &'s Listen> {
+        let is_forwarded = |listen: &&Listen| {
+            self.selection.has_app(&spec.name)
+                || self.of_named_apps.contains(&PortId::of(listen, listen.port))
+        };
+        spec.listen.iter().filter(|listen| !listen.address.is_loopback()).filter(is_forwarded)
+    }
+
+    fn fault(&self, balancer: &Balancer, spec: &AppSpec) -> Option<String> {
+        let rejection = self.listeners(spec).find_map(|listen| {
+            Some(format!(
+                "port {} of app `{}` {}",
+                listen.port,
+                spec.name,
+                rejection(&balancer.kind, listen)?
+            ))
+        });
+        let hidden = || self.listeners(spec).find_map(|listen| hidden_by(&balancer.kind, listen));
+        rejection.or_else(|| blind_rule(spec, hidden().filter(|_| !balancer.hides_clients)?))
+    }
+}
+
+/// Says why a port would close the connections of a load balancer.
+fn rejection(kind: &BalancerKind, listen: &Listen) -> Option<String> {
+    if listen.proxy_protocol == ProxyMode::Require && lacks_header(kind, listen) {
+        return Some("would reject it, because its file sends no PROXY header: write \"accept\", and export it again first".to_owned());
+    }
+    // The fleet makes HAProxy send a header to every port that accepts one.
+    let BalancerKind::Haproxy(haproxy) = kind else { return None };
+    let ip = haproxy.address.parse::<SocketAddr>().ok()?.ip();
+    let is_listed = ip.is_loopback() || listen.trusted_proxies.iter().any(|one| one.contains(&ip));
+    (listen.proxy_protocol != ProxyMode::Off && !is_listed)
+        .then(|| format!("would reject its PROXY headers: add {ip} to `trusted_proxies`"))
+}
+
+fn lacks_header(kind: &BalancerKind, listen: &Listen) -> bool {
+    listen.has_fixed_tcp_port()
+        && kind.file().is_some_and(|file| file.ports.get(&listen.port) == Some(&false))
+}
+
+fn hidden_by(kind: &BalancerKind, listen: &Listen) -> Option<Hidden> {
+    let (forwards_udp, has_own_headers) = match *kind {
+        BalancerKind::Haproxy(_) | BalancerKind::AgentCheck { .. } => (false, false),
+        BalancerKind::Envoy { .. } | BalancerKind::Nginx { .. } => (true, false),
+        BalancerKind::Exported(Exported { forwards_udp, has_own_headers, .. }) => {
+            (forwards_udp, has_own_headers)
         }
-        BalancerKind::Envoy { .. }
-        | BalancerKind::Nginx { .. }
-        | BalancerKind::Exported { forwards_udp: true, .. } => (Transports::TcpAndUdp, None),
         // Many load balancers with such checks forward packets, which keep their addresses.
         BalancerKind::TcpCheck { .. } => return None,
     };
-    // The fleet makes HAProxy send a header to every port that accepts one, and one from an unlisted sender closes the connection.
-    let unlisted = address.map(|address| address.ip()).filter(|ip| !ip.is_loopback()).and_then(|ip| {
-        let rejects = |listen: &&Listen| {
-            listen.proxy_protocol != ProxyMode::Off
-                && !listen.trusted_proxies.iter().any(|one| one.contains(&ip))
-        };
-        let port = reachable(spec).find(rejects)?.port;
-        Some(format!(
-            "port {port} of app `{}` would reject its PROXY headers: add {ip} to `trusted_proxies`",
-            spec.name
-        ))
-    });
-    let hidden = || hidden_clients(spec, transports).or_else(|| outdated(balancer.kind.file()?, spec));
-    unlisted.or_else(|| hidden().filter(|_| !balancer.hides_clients))
-}
-
-fn outdated(file: &ExportedFile, spec: &AppSpec) -> Option<String> {
-    let is_plain = |listen: &&Listen| listen.has_fixed_tcp_port() && file.plain_ports.contains(&listen.port);
-    let (rule, port) = (address_rule(spec)?, reachable(spec).find(is_plain)?.port);
-    Some(format!(
-        "`{rule}` of app `{}` would see the load balancer's address, because its file sends no PROXY header to port \
-         {port}: first apply the port's settings alone, and export the file again, with `--register`",
-        spec.name
-    ))
-}
-
-fn hidden_clients(spec: &AppSpec, transports: Transports) -> Option<String> {
-    let rule = address_rule(spec)?;
-    let (port, remedy) = reachable(spec).find_map(|listen| {
-        let (number, has_udp) = (listen.port, transports == Transports::TcpAndUdp);
-        match listen.protocol {
-            Protocol::Udp => has_udp.then(|| (format!("udp:{number}"), "UDP cannot pass it on".to_owned())),
-            Protocol::Tcp | Protocol::Http if listen.proxy_protocol == ProxyMode::Off => {
-                let place = if number == 0 {
-                    "its listener".to_owned()
-                } else {
-                    format!("a `[[port]]` table with `port = {number}`")
-                };
-                let add = "`proxy_protocol = \"accept\"` and the load balancers as `trusted_proxies`";
-                Some((number.to_string(), format!("write {add} in {place}")))
+    hidden(listen, if forwards_udp { Transports::TcpAndUdp } else { Transports::Tcp }).or_else(|| {
+        let remedy = match listen.proxy_protocol {
+            ProxyMode::Accept if lacks_header(kind, listen) => {
+                "first apply the port's settings alone, and export the file again, with `--register`"
             }
-            Protocol::Tcp | Protocol::Http => (has_udp && listen.has_http3())
-                .then(|| (format!("udp:{number}"), "turn `http3` off".to_owned())),
-        }
-    })?;
-    Some(format!(
-        "`{rule}` of app `{}` would see the load balancer's address on port {port}, and not the client's: {remedy}, or \
-         accept that with `--hide-clients`",
-        spec.name
-    ))
+            // Only a port that requires the header proves that it is sent.
+            ProxyMode::Accept if has_own_headers => {
+                "make your own configuration send the PROXY header, and write `proxy_protocol = \"require\"`"
+            }
+            ProxyMode::Off | ProxyMode::Accept | ProxyMode::Require => return None,
+        };
+        Some(Hidden { port: PortId::tcp(listen.port), remedy: remedy.to_owned() })
+    })
 }
 
-fn reachable(spec: &AppSpec) -> impl Iterator<Item = &Listen> {
-    spec.listen.iter().filter(|listen| !listen.address.is_loopback())
+fn hidden(listen: &Listen, transports: Transports) -> Option<Hidden> {
+    let (number, has_udp) = (listen.port, transports == Transports::TcpAndUdp);
+    let on_udp = |remedy: &str| Hidden { port: PortId::udp(number), remedy: remedy.to_owned() };
+    match listen.protocol {
+        Protocol::Udp => has_udp.then(|| on_udp("UDP cannot pass it on")),
+        Protocol::Tcp | Protocol::Http if listen.proxy_protocol == ProxyMode::Off => {
+            let place = if number == 0 {
+                "its listener".to_owned()
+            } else {
+                format!("a `[[port]]` table with `port = {number}`")
+            };
+            let add = "`proxy_protocol = \"accept\"` and the load balancers as `trusted_proxies`";
+            Some(Hidden { port: PortId::tcp(number), remedy: format!("write {add} in {place}") })
+        }
+        Protocol::Tcp | Protocol::Http => (has_udp && listen.has_http3()).then(|| on_udp("turn `http3` off")),
+    }
+}
+
+fn blind_rule(spec: &AppSpec, Hidden { port, remedy }: Hidden) -> Option<String> {
+    Some(format!(
+        "`{}` of app `{}` would see the load balancer's address on port {port}, and not the client's: {remedy}, or \
+         accept that with `--hide-clients`",
+        address_rule(spec)?,
+        spec.name
+    ))
 }
 
 /// Names a setting that admits, rejects or limits clients by their address.
@@ -147,7 +207,10 @@ mod tests {
     use flotilla_raft_store::{Change, Haproxy};
 
     use super::{Transports::*, *};
-    use crate::{balancer::testing::Scenario, testing::spec};
+    use crate::{
+        balancer::testing::Scenario,
+        testing::{app, spec},
+    };
 
     const ALLOW: &str = r#","access":{"allow":["10.0.0.0/8"]}"#;
     const PROXIED: &str =
@@ -173,7 +236,11 @@ mod tests {
             (r#""udp:53""#, ALLOW, Tcp, ""),
             (r#""udp:53""#, ALLOW, TcpAndUdp, "port udp:53"),
         ] {
-            let found = hidden_clients(&spec("web", listen, tables), transports).unwrap_or_default();
+            let spec = spec("web", listen, tables);
+            let fleet = Fleet::default();
+            let hidden =
+                Ports::new(&fleet, Selection::ALL).listeners(&spec).find_map(|one| hidden(one, transports));
+            let found = hidden.and_then(|hidden| blind_rule(&spec, hidden)).unwrap_or_default();
             assert!(
                 found.contains(expected) && found.is_empty() == expected.is_empty(),
                 "{listen}{tables}: {found}"
@@ -186,7 +253,7 @@ mod tests {
         let mut scenario = Scenario::default();
         let register = |scenario: &mut Scenario| {
             let file = Some(exported_file(&scenario.log.fleet, Selection::ALL));
-            let balancer = Balancer::new(BalancerKind::Exported { forwards_udp: false, file });
+            let balancer = Balancer::new(BalancerKind::Exported(Exported { file, ..Exported::default() }));
             scenario
                 .log
                 .apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: true })
@@ -197,10 +264,42 @@ mod tests {
         scenario.deploy("web", r#""http:443""#, "");
         register(&mut scenario);
         assert!(add_rule(&scenario, r#""http:443""#).unwrap_err().contains("`[[port]]` table"));
+        let required = PROXIED.replace("accept", "require");
+        assert!(
+            check_change(&scenario.log.fleet, &spec("web", &required, ""))
+                .unwrap_err()
+                .contains("would reject it")
+        );
         scenario.deploy("web", PROXIED, "");
-        assert!(add_rule(&scenario, PROXIED).unwrap_err().contains("sends no PROXY header to port 443"));
+        let fit = |fleet: &Fleet| crate::balancer::validate::check_fit(fleet, &fleet.balancers["edge"]);
+        assert!(fit(&scenario.log.fleet).unwrap_err().contains("port 443"));
+        assert!(add_rule(&scenario, PROXIED).unwrap_err().contains("export the file again"));
         register(&mut scenario);
-        assert_eq!(add_rule(&scenario, PROXIED), Ok(()));
+        assert_eq!((add_rule(&scenario, PROXIED), fit(&scenario.log.fleet)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn a_balancer_for_one_app_hides_the_clients_of_all_apps_on_its_ports() {
+        let required = PROXIED.replace("accept", "require");
+        for (has_own_headers, listen, is_hidden) in [
+            (false, r#""http:443""#, true),
+            (false, r#""http:444""#, false),
+            (false, PROXIED, false),
+            (true, PROXIED, true),
+            (true, &required, false),
+        ] {
+            let mut scenario = Scenario::default();
+            scenario.deploy("web", r#""http:443""#, "");
+            let kind = BalancerKind::Exported(Exported { has_own_headers, ..Exported::default() });
+            let balancer = Balancer { apps: [app("web")].into(), ..Balancer::new(kind) };
+            scenario
+                .log
+                .apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false })
+                .unwrap();
+            let fleet = &scenario.log.fleet;
+            assert_eq!(check_change(fleet, &spec("admin", listen, ALLOW)).is_err(), is_hidden, "{listen}");
+            assert_eq!([None, Some("other")].map(|app| ban_warning(fleet, app).is_some()), [true, false]);
+        }
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use flotilla_api::{state, v1};
-use flotilla_raft_store::{Balancer, BalancerKind, DeferredBalancer, Fleet, GenerationId, Haproxy, NodeId};
+use flotilla_raft_store::{
+    Balancer, BalancerKind, DeferredBalancer, Exported, Fleet, GenerationId, Haproxy, NodeId,
+};
 use flotilla_spec::{AppName, Protocol, ProxyMode};
 use tokio::time::Instant;
 
@@ -37,9 +39,11 @@ fn balancer_to_pb(name: &str, balancer: &Balancer, node: impl Fn(NodeId) -> Stri
             Kind::Envoy(v1::balancer::Envoy { port: (*port).into(), admin: admin.clone() })
         }
         BalancerKind::Nginx { node: at } => Kind::Nginx(v1::balancer::Nginx { node: node(*at) }),
-        BalancerKind::Exported { forwards_udp, file } => {
-            Kind::Exported(v1::balancer::Exported { udp: *forwards_udp, watched: file.is_none() })
-        }
+        BalancerKind::Exported(exported) => Kind::Exported(v1::balancer::Exported {
+            udp: exported.forwards_udp,
+            watched: exported.file.is_none(),
+            own_headers: exported.has_own_headers,
+        }),
     };
     v1::Balancer {
         name: name.to_owned(),
@@ -76,9 +80,9 @@ pub fn balancer(fleet: &Fleet, balancer: v1::Balancer) -> Result<(String, Balanc
         }
         Kind::Envoy(envoy) => BalancerKind::Envoy { port: port(envoy.port)?, admin: envoy.admin },
         Kind::Nginx(nginx) => BalancerKind::Nginx { node: node(&nginx.node)? },
-        Kind::Exported(v1::balancer::Exported { udp, watched }) => {
+        Kind::Exported(v1::balancer::Exported { udp, watched, own_headers }) => {
             let file = (!watched).then(|| exported_file(fleet, Selection { apps: &apps, labels: &labels }));
-            BalancerKind::Exported { forwards_udp: udp, file }
+            BalancerKind::Exported(Exported { forwards_udp: udp, has_own_headers: own_headers, file })
         }
     };
     let min_interval = Duration::from_millis(balancer.min_interval_ms);

@@ -157,7 +157,7 @@ pub(crate) fn selector(spec: &AppSpec) -> (&[String], &BTreeMap<String, String>)
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::{BalancerKind, Change, ExportedFile};
+    use flotilla_raft_store::{BalancerKind, Change, Exported, ExportedFile, NodeId};
 
     use super::*;
     use crate::{
@@ -225,13 +225,44 @@ mod tests {
     }
 
     #[test]
+    fn each_load_balancer_of_an_app_keeps_one_of_its_replicas() {
+        let two = r#","placement":{"replicas":2}"#;
+        for [alone, first, second] in (0..3).map(|start| [0, 1, 2].map(|step| NODES[(start + step) % 3])) {
+            let mut scenario = Scenario::default();
+            scenario.label(alone, "net", "private");
+            for (name, value) in [("inner", "private"), ("edge", "")] {
+                let labels = [("net".to_owned(), value.to_owned())].into();
+                let balancer =
+                    Balancer { labels, ..Balancer::new(BalancerKind::Exported(Exported::default())) };
+                scenario
+                    .log
+                    .apply(Change::PutBalancer { name: name.to_owned(), balancer, replace: false })
+                    .unwrap();
+            }
+            let place = |fleet: &Fleet, current: &[NodeId], stopping: &[NodeId]| {
+                let live = NODES.into_iter().filter(|node| !stopping.contains(node)).collect();
+                let nodes = LivenessSets {
+                    live,
+                    stopping: stopping.iter().copied().collect(),
+                    ..LivenessSets::default()
+                };
+                Placer::new(fleet, nodes, [])
+                    .place(&spec("db", "81", two), &current.iter().copied().collect())
+            };
+            assert!(place(&scenario.log.fleet, &[], &[]).contains(&alone));
+            assert!(place(&scenario.log.fleet, &NODES, &[]).contains(&alone));
+            assert_eq!(place(&scenario.log.fleet, &[alone, first], &[first]), [alone, second].into());
+        }
+    }
+
+    #[test]
     fn an_app_moves_to_a_node_of_the_exported_file_and_a_missing_node_is_a_problem() {
         let one = r#","placement":{"replicas":1}"#;
         for (to, name, missing) in [(NODES[1], "n2", "n3"), (NODES[2], "n3", "n2")] {
             let mut scenario = Scenario::default();
             let nodes = ["n1", name].map(str::to_owned).into();
             let file = Some(ExportedFile { nodes, ..ExportedFile::default() });
-            let balancer = Balancer::new(BalancerKind::Exported { forwards_udp: false, file });
+            let balancer = Balancer::new(BalancerKind::Exported(Exported { file, ..Exported::default() }));
             assert!(check_fit(&scenario.log.fleet, &balancer).unwrap_err().contains(missing));
             scenario
                 .log

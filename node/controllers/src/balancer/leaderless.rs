@@ -135,7 +135,7 @@ async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &P
             BalancerKind::Nginx { .. }
             | BalancerKind::Envoy { .. }
             | BalancerKind::AgentCheck { .. }
-            | BalancerKind::Exported { .. }
+            | BalancerKind::Exported(_)
             | BalancerKind::TcpCheck { .. },
             _,
         ) => return false,

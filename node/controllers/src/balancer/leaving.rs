@@ -9,6 +9,7 @@ use flotilla_raft_store::{Availability, Desired, Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 
 use super::{
+    groups::{Selection, lists},
     names,
     readiness::{Health, NodeReadiness, has_risen, is_restricted, reported_status},
 };
@@ -58,9 +59,26 @@ impl LeavingNode<'_> {
     /// be given an app.
     pub(crate) fn drain_blockers(&self, is_placeable: impl Fn(&AppName) -> bool) -> Vec<String> {
         let apps = self.apps().into_iter().filter(|app| is_placeable(app));
-        let mut blockers: Vec<String> = apps.filter_map(|app| self.handover_blocker(app, |_| true)).collect();
+        let blocker =
+            |app| self.handover_blocker(app, |_| true).or_else(|| self.balancer_without_successor(app));
+        let mut blockers: Vec<String> = apps.filter_map(blocker).collect();
         blockers.dedup();
         blockers
+    }
+
+    /// A successor is of no use to a registered load balancer that lacks it.
+    fn balancer_without_successor(&self, app: &AppName) -> Option<String> {
+        let spec = self.fleet.serving_spec(self.fleet.apps.get(app)?)?;
+        let mut balancers = self.fleet.balancers.iter().filter(|(_, one)| Selection::of(one).has_app(app));
+        balancers.find_map(|(name, balancer)| {
+            let is_listed =
+                |node| self.fleet.members.get(&node).is_some_and(|member| lists(balancer, member));
+            let may_follow =
+                |other| is_listed(other) && self.stays(other) && may_run(self.fleet, spec, other, false);
+            let can_wait = is_listed(self.node) && self.others().any(may_follow);
+            let reason = can_wait.then(|| self.missing_successor(app, is_listed))??;
+            Some(format!("behind balancer {name}, {reason}"))
+        })
     }
 
     /// Returns why the node should stay in the balancers before it stops. An app's only replica is handed over first.

@@ -80,7 +80,7 @@ impl LocalSyncer {
             }
             BalancerKind::Nginx { .. }
             | BalancerKind::AgentCheck { .. }
-            | BalancerKind::Exported { .. }
+            | BalancerKind::Exported(_)
             | BalancerKind::TcpCheck { .. }
             | BalancerKind::Envoy { .. } => {
                 Err(SyncError::Failed("this kind of balancer does not support pushed updates".to_owned()))

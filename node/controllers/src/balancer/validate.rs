@@ -10,7 +10,7 @@ use std::{
 
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, Haproxy, Member};
 
-use super::groups::{Selection, lists};
+use super::groups::Selection;
 
 pub(super) const NO_NGINX: &str =
     "the fleet does not update nginx: run `flotilla balancer export nginx --watch --exec` beside it instead";
@@ -19,13 +19,13 @@ pub(super) const NO_NGINX: &str =
 pub fn check_fit(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     Selection::of(balancer).check(fleet)?;
     super::clients::check_balancer(fleet, balancer)?;
-    let mut members = fleet.current_members().map(|(_, member)| member);
-    match members.find(|member| Selection::of(balancer).has_labels(member) && !lists(balancer, member)) {
-        Some(member) => {
-            Err(format!("its file lacks node {}: export it again, with `--register`", member.name))
-        }
-        None => Ok(()),
-    }
+    let Some(file) = balancer.kind.file() else { return Ok(()) };
+    let now = super::clients::exported_file(fleet, Selection::of(balancer));
+    let node = now.nodes.difference(&file.nodes).next().map(|name| format!("node {name}"));
+    let port = now.ports.iter().find(|(port, has_header)| file.ports.get(port) != Some(has_header));
+    node.or_else(|| port.map(|(port, _)| format!("port {port}"))).map_or(Ok(()), |what| {
+        Err(format!("its file is outdated for {what}: export it again, with `--register`"))
+    })
 }
 
 pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
@@ -48,9 +48,7 @@ pub fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
             admin.iter().try_for_each(|address| check_address(address, "10.0.0.9:9901").map(drop))
         }
         BalancerKind::Nginx { .. } => Err(NO_NGINX.to_owned()),
-        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported { .. } => {
-            Ok(())
-        }
+        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Exported(_) => Ok(()),
     }
 }
 
@@ -61,7 +59,7 @@ fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Optio
     let bind_host = match kind {
         BalancerKind::Envoy { .. } => cluster,
         BalancerKind::AgentCheck { .. }
-        | BalancerKind::Exported { .. }
+        | BalancerKind::Exported(_)
         | BalancerKind::TcpCheck { .. }
         | BalancerKind::Haproxy(_)
         | BalancerKind::Nginx { .. } => &member.traffic_address,

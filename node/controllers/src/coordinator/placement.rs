@@ -146,8 +146,13 @@ impl<'a> Placer<'a> {
         for (eligible, count) in unit.groups(self.fleet, &nodes.lost) {
             let mut chosen =
                 BTreeSet::from_iter(unit.nodes().into_iter().filter(|node| eligible.contains_key(node)));
-            if chosen.is_subset(&nodes.stopping) && eligible.keys().any(|node| nodes.live.contains(node)) {
-                chosen.clear();
+            // Stopping nodes hand over what no other node of the group has, or of one of its load balancers.
+            let group = BTreeSet::from_iter(eligible.keys().copied());
+            for part in unit.balancers.iter().chain([&group]) {
+                let has_successor = part.intersection(&group).any(|node| nodes.live.contains(node));
+                if has_successor && chosen.intersection(part).all(|node| nodes.stopping.contains(node)) {
+                    chosen.retain(|node| !part.contains(node));
+                }
             }
             let loads = self.loads.borrow();
             NodeRanker { unit, eligible: &eligible, live: &nodes.live, loads: &loads }
@@ -242,9 +247,9 @@ struct NodeRanker<'a> {
 }
 
 /// Cost of placing a unit on a node; lower is better. Its fields are compared in order: whether the node is down, how many
-/// of the unit's load balancers lack it, how many of the unit's apps it has, the replicas in its failure domain, its load
-/// relative to its weight, and its id. The third makes a move that has begun for one app end for all.
-type Cost = (bool, usize, Reverse<usize>, usize, u64, NodeId);
+/// of the unit's load balancers need it and lack it, how many of the unit's apps it has, the replicas in its failure domain, its load
+/// relative to its weight, and its id. The fourth makes a move that has begun for one app end for all.
+type Cost = (bool, Reverse<usize>, usize, Reverse<usize>, usize, u64, NodeId);
 
 impl NodeRanker<'_> {
     /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
@@ -275,7 +280,16 @@ impl NodeRanker<'_> {
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
         let (unlisted, held) = (self.unit.balancers_without(node), Reverse(self.unit.apps_on(node)));
-        (!self.live.contains(&node), unlisted, held, self.replicas_in_domain(chosen, node), load, node)
+        let needed = Reverse(self.unit.balancers_in_need_of(node, chosen));
+        (
+            !self.live.contains(&node),
+            needed,
+            unlisted,
+            held,
+            self.replicas_in_domain(chosen, node),
+            load,
+            node,
+        )
     }
 
     /// Number of nodes already chosen for the app that are in the same failure domain as `node`.

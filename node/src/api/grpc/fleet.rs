@@ -155,6 +155,7 @@ impl fleet_server::Fleet for Service {
         crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;
         apply::check_in_fleet(&fleet, &[&earlier.spec])?;
         let spec = &*earlier.spec;
+        super::ports::check_rollback(&fleet, spec)?;
         let placed = apply::place(&apply::placer(&caller.control, &fleet, [spec]), spec, Default::default())?;
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
@@ -408,7 +409,10 @@ impl fleet_server::Fleet for Service {
             .map_err(|err| ApiError::InvalidBalancer(err.0))?;
         let fleet = caller.fleet();
         if fleet.balancers.get(&name).is_none_or(|current| **current != balancer) {
-            validate::check(&fleet, &balancer).map_err(ApiError::InvalidBalancer)?;
+            // An export fails in the same way with and without `--register`.
+            let is_export = matches!(balancer.kind, flotilla_raft_store::BalancerKind::Exported(_));
+            let refusal = if is_export { ApiError::UnsafeBalancer } else { ApiError::InvalidBalancer };
+            validate::check(&fleet, &balancer).map_err(refusal)?;
             balancer.apps.iter().try_for_each(|app| find_app(&fleet, app).map(drop))?;
         }
         let change = Change::PutBalancer { name, balancer, replace: request.replace };

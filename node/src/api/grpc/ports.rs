@@ -107,6 +107,14 @@ pub(super) fn check_versions(fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), St
     Ok(())
 }
 
+/// Rejects an earlier version that would not work behind a registered load balancer.
+pub(super) fn check_rollback(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
+    let recorded =
+        fleet.resolve_port_trust(&[(spec, VersionSource::Rollback)]).map_err(|why| rejected(&why))?;
+    let effective = fleet.spec_with(spec, recorded.get(&spec.name));
+    Ok(clients::check_change(fleet, &effective).map_err(ApiError::UnsafeBalancer)?)
+}
+
 fn check(before: &Fleet, effective: &AppSpec) -> Result<(), ApiError> {
     let known = || {
         let app = before.live_app(&effective.name).ok();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::wire;
 use crate::codec::{DecodeError, read_app_name, read_port, required};
-use crate::{Balancer, BalancerKind, ExportedFile, Haproxy, NodeId};
+use crate::{Balancer, BalancerKind, Exported, ExportedFile, Haproxy, NodeId};
 
 pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire::Balancer {
     let check = |port: u16, closes_on_drain| wire::CheckPort { port: port.into(), closes_on_drain };
@@ -24,11 +24,12 @@ pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire:
             wire::BalancerKind::Envoy(wire::Envoy { port: (*port).into(), admin: admin.clone() })
         }
         BalancerKind::Nginx { node } => wire::BalancerKind::Nginx(wire::Node { node: node.0 }),
-        BalancerKind::Exported { forwards_udp, file } => wire::BalancerKind::Exported(wire::Exported {
-            forwards_udp: *forwards_udp,
-            file: file.as_ref().map(|file| wire::ExportedFile {
+        BalancerKind::Exported(exported) => wire::BalancerKind::Exported(wire::Exported {
+            forwards_udp: exported.forwards_udp,
+            has_own_headers: exported.has_own_headers,
+            file: exported.file.as_ref().map(|file| wire::ExportedFile {
                 nodes: file.nodes.iter().cloned().collect(),
-                plain_ports: file.plain_ports.iter().copied().map(u32::from).collect(),
+                ports: file.ports.iter().map(|(port, has_header)| ((*port).into(), *has_header)).collect(),
             }),
         }),
     };
@@ -59,8 +60,12 @@ pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, B
             BalancerKind::Envoy { port: read_port(envoy.port)?, admin: envoy.admin }
         }
         wire::BalancerKind::Nginx(node) => BalancerKind::Nginx { node: NodeId(node.node) },
-        wire::BalancerKind::Exported(wire::Exported { forwards_udp, file }) => {
-            BalancerKind::Exported { forwards_udp, file: file.map(read_file).transpose()? }
+        wire::BalancerKind::Exported(wire::Exported { forwards_udp, has_own_headers, file }) => {
+            BalancerKind::Exported(Exported {
+                forwards_udp,
+                has_own_headers,
+                file: file.map(read_file).transpose()?,
+            })
         }
     };
     let apps = wire.apps.iter().map(|app| read_app_name(app)).collect::<Result<_, _>>()?;
@@ -72,6 +77,9 @@ pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, B
 }
 
 fn read_file(file: wire::ExportedFile) -> Result<ExportedFile, DecodeError> {
-    let plain_ports = file.plain_ports.into_iter().map(read_port).collect::<Result<_, _>>()?;
-    Ok(ExportedFile { nodes: file.nodes.into_iter().collect(), plain_ports })
+    let ports = file.ports.into_iter().map(|(port, has_header)| Ok((read_port(port)?, has_header)));
+    Ok(ExportedFile {
+        nodes: file.nodes.into_iter().collect(),
+        ports: ports.collect::<Result<_, DecodeError>>()?,
+    })
 }

@@ -535,14 +535,16 @@ pub(crate) struct Exported {
     pub(crate) forwards_udp: bool,
     #[prost(message, optional, tag = "2")]
     pub(crate) file: Option<ExportedFile>,
+    #[prost(bool, tag = "3")]
+    pub(crate) has_own_headers: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ExportedFile {
     #[prost(string, repeated, tag = "1")]
     pub(crate) nodes: Vec<String>,
-    #[prost(uint32, repeated, tag = "2")]
-    pub(crate) plain_ports: Vec<u32>,
+    #[prost(btree_map = "uint32, bool", tag = "2")]
+    pub(crate) ports: std::collections::BTreeMap<u32, bool>,
 }
 
 #[derive(Clone, PartialEq, Message)]

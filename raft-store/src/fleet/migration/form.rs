@@ -38,7 +38,7 @@ impl Form {
                 if apps.values().all(|reserved| reserved.hosts.is_empty()) { Self::Old } else { RESTORE }
             }
             Change::PutBalancer { balancer, .. } => {
-                let is_exported = matches!(balancer.kind, crate::BalancerKind::Exported { .. });
+                let is_exported = matches!(balancer.kind, crate::BalancerKind::Exported(_));
                 match balancer.labels.is_empty() && !balancer.hides_clients && !is_exported {
                     true => Self::Old,
                     false => Self::New("a balancer with `--register`, `--label` or `--hide-clients`"),

@@ -245,12 +245,14 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
         (arbitrary_port(), vec(arbitrary_text(), 0..2))
             .prop_map(|(port, admin)| BalancerKind::Envoy { port, admin }),
         arbitrary_node().prop_map(|node| BalancerKind::Nginx { node }),
-        (any::<bool>(), option::of((arbitrary_text(), arbitrary_port()))).prop_map(|(forwards_udp, file)| {
-            let file = file.map(|(node, port)| flotilla_raft_store::ExportedFile {
+        (any::<[bool; 3]>(), option::of((arbitrary_text(), arbitrary_port()))).prop_map(|(flags, file)| {
+            use flotilla_raft_store::{Exported, ExportedFile};
+            let [forwards_udp, has_own_headers, has_header] = flags;
+            let file = file.map(|(node, port)| ExportedFile {
                 nodes: [node].into(),
-                plain_ports: [port].into(),
+                ports: [(port, has_header)].into(),
             });
-            BalancerKind::Exported { forwards_udp, file }
+            BalancerKind::Exported(Exported { forwards_udp, has_own_headers, file })
         }),
     ];
     (proptest::collection::btree_set(arbitrary_app(), 0..3), 0..90_000_u64, kind).prop_map(

@@ -133,7 +133,7 @@ impl XdsService {
             BalancerKind::Haproxy(_)
             | BalancerKind::Nginx { .. }
             | BalancerKind::AgentCheck { .. }
-            | BalancerKind::Exported { .. }
+            | BalancerKind::Exported(_)
             | BalancerKind::TcpCheck { .. } => None,
         });
         let host = fleet.members.get(&leader).and_then(|member| member.cluster_address.rsplit_once(':'));

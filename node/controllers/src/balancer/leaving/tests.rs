@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use flotilla_raft_store::{DrainPhase, PortId};
+use flotilla_raft_store::{Balancer, BalancerKind, Change, DrainPhase, PortId};
 
 use super::*;
 use crate::balancer::testing::Scenario;
@@ -65,6 +65,24 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
         let mut scenario = two_replicas();
         change(&mut scenario);
         assert_eq!(leaving(&scenario).stop_blockers().concat(), expected, "case {number}");
+    }
+}
+
+#[test]
+fn a_successor_must_be_in_the_same_balancer_if_that_has_another_node() {
+    let absent = "behind balancer edge, no other node serves `web` yet";
+    for (nodes, expected) in
+        [(&[N1, N2][..], ""), (&[N1, NodeId(3)], absent), (&[N1], ""), (&[NodeId(3)], "")]
+    {
+        let mut scenario = two_replicas();
+        nodes.iter().for_each(|node| scenario.label(*node, "net", "public"));
+        let labels = [("net".to_owned(), "public".to_owned())].into();
+        let balancer = Balancer { labels, ..Balancer::new(BalancerKind::AgentCheck { port: 7402 }) };
+        scenario
+            .log
+            .apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false })
+            .unwrap();
+        assert_eq!(leaving(&scenario).stop_blockers().concat(), expected, "{nodes:?}");
     }
 }
 

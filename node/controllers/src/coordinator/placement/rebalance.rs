@@ -156,11 +156,11 @@ impl Movable<'_> {
         nodes.insert(to);
         let ranker = NodeRanker { unit, eligible, live, loads: &loads };
         let cost = |node: NodeId| {
-            let (.., replicas, load, _) = ranker.cost(&nodes, node);
-            (replicas, load, node)
+            let (_, needed, .., replicas, load, _) = ranker.cost(&nodes, node);
+            (needed, replicas, load, node)
         };
-        let (from_replicas, from_load, from) = nodes.iter().copied().map(cost).max()?;
-        let (to_replicas, to_load, _) = cost(to);
+        let (_, from_replicas, from_load, from) = nodes.iter().copied().map(cost).max()?;
+        let (_, to_replicas, to_load, _) = cost(to);
         let same_domain = ranker.domain(from) == ranker.domain(to);
         let zones_gain = !same_domain && from_replicas > to_replicas;
         let spread_stays = same_domain || from_replicas >= to_replicas;

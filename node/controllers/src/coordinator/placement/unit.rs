@@ -1,8 +1,11 @@
 //! Finds the apps that must be placed together, because they share ports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use flotilla_raft_store::{Desired, Fleet, Member, NodeId, PortId};
+use flotilla_raft_store::{Balancer, Desired, Fleet, Member, NodeId, PortId};
 use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
 
 use super::{is_eligible, port_count};
@@ -18,8 +21,8 @@ pub(crate) struct Unit {
     demands: Vec<(Placement, usize)>,
     /// How many of the apps each node has.
     held: BTreeMap<NodeId, usize>,
-    /// For each member, how many of the unit's registered load balancers lack it.
-    unlisted: BTreeMap<NodeId, usize>,
+    /// The nodes of each of the unit's registered load balancers.
+    pub(super) balancers: Vec<BTreeSet<NodeId>>,
     port_count: u64,
     pub(super) spreads_over_zones: bool,
 }
@@ -85,7 +88,7 @@ impl Unit {
             apps: apps.into_keys().cloned().collect(),
             demands: demands.into_values().map(|(placement, most)| (placement.clone(), most)).collect(),
             held: BTreeMap::new(),
-            unlisted: BTreeMap::new(),
+            balancers: Vec::new(),
             spreads_over_zones: specs.iter().any(|spec| spec.placement.spread == Spread::Zone),
         }
     }
@@ -99,17 +102,25 @@ impl Unit {
         let held = || self.held.keys().filter_map(|node| fleet.members.get(node));
         let (in_use, others): (Vec<_>, _) = all.partition(|one| held().any(|member| lists(one, member)));
         let balancers = if in_use.is_empty() { others } else { in_use };
-        let lacking = |member| balancers.iter().filter(|one| !lists(one, member)).count();
-        self.unlisted = fleet
-            .current_members()
-            .map(|(node, member)| (node, lacking(member)))
-            .filter(|(_, count)| *count > 0)
-            .collect();
+        let nodes = |balancer: &&Arc<Balancer>| {
+            fleet
+                .current_members()
+                .filter(|(_, member)| lists(balancer, member))
+                .map(|(node, _)| node)
+                .collect()
+        };
+        self.balancers = balancers.iter().map(nodes).collect();
         self
     }
 
     pub(super) fn balancers_without(&self, node: NodeId) -> usize {
-        self.unlisted.get(&node).copied().unwrap_or(0)
+        self.balancers.iter().filter(|nodes| !nodes.contains(&node)).count()
+    }
+
+    /// Counts the load balancers that have `node`, and no other of the `chosen` nodes.
+    pub(super) fn balancers_in_need_of(&self, node: NodeId, chosen: &BTreeSet<NodeId>) -> usize {
+        let with_node = self.balancers.iter().filter(|nodes| nodes.contains(&node));
+        with_node.filter(|nodes| nodes.intersection(chosen).all(|other| *other == node)).count()
     }
 
     pub(crate) fn apps(&self) -> impl Iterator<Item = &AppName> {

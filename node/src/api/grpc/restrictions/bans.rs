@@ -21,6 +21,7 @@ use crate::{
             spawn_blocking,
         },
     },
+    balancer::clients::ban_warning,
     error::status,
     restrictions::{
         BAN_DURATION_MAX, BANS_MAX, Transaction,
@@ -72,6 +73,7 @@ pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChan
     let details = Arc::new(RestrictionDetails { reason, ..details(call, app.as_deref()) });
     let limited =
         app.as_deref().filter(|_| !is_operator(call)).map(|app| apps_sharing_limit(&call.fleet, app));
+    let warnings = Vec::from_iter(ban_warning(&call.fleet, app.as_deref()));
     let may_change = changeable_bans(call);
     let write = move |transaction: &mut Transaction<'_>| {
         let keys: Vec<Key> =
@@ -88,7 +90,7 @@ pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChan
         Ok::<_, Status>(count)
     };
     let count = call.shared.restrictions.transact(write).await?;
-    Ok(BansChanged { count, unconfirmed: call.finish(what).await })
+    Ok(BansChanged { count, unconfirmed: call.finish(what).await, warnings })
 }
 
 pub(super) async fn remove(call: &Call, request: RemoveBansRequest) -> Result<BansChanged, Status> {
@@ -124,7 +126,7 @@ pub(super) async fn remove(call: &Call, request: RemoveBansRequest) -> Result<Ba
         return Ok(BansChanged::default());
     }
     let unconfirmed = call.finish(format!("unban {} from {scope}", summarize(&removed))).await;
-    Ok(BansChanged { count: count(removed.len()), unconfirmed })
+    Ok(BansChanged { count: count(removed.len()), unconfirmed, warnings: Vec::new() })
 }
 
 pub(super) async fn list(call: &Call, request: ListBansRequest) -> Result<ListBansReply, Status> {
