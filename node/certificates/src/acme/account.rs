@@ -1,7 +1,7 @@
 //! The fleet's ACME account. It is created when the CA is configured, updated when the contact address
 //! changes, and replaced when the CA no longer accepts it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -15,6 +15,9 @@ use serde_json::{Map, Value};
 use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
+
+/// A restore stores the account just after the settings. An order does not wait for this.
+const REGISTRATION_DELAY: Duration = Duration::from_secs(3);
 
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]
@@ -173,6 +176,7 @@ impl AcmeClient {
         let fleet = self.replica.fleet();
         let Some(issuer) = &issuer_of(&fleet, authority) else { return Ok(()) };
         let Some(stored) = load_account(&self.replica.credentials, &fleet, issuer, authority)? else {
+            tokio::time::sleep(REGISTRATION_DELAY).await;
             return self.existing_or_new_account(authority).await.map(drop);
         };
         if stored.contact.unwrap_or_default() == contact_urls(&issuer.settings) {
