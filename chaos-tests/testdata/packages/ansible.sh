@@ -6,7 +6,11 @@ for kind in deb rpm; do
   program=${FLOTILLA_RELEASED:-$program} package $kind 1
   package $kind 2
 done
-for n in 1 2 3; do boot $n; done
+for n in 1 2 3; do
+  boot $n
+  # The play would collect the recovery keys of the host's own clusters.
+  on $n sh -c 'mkdir -p /root/.config/flotilla && mount -t tmpfs tmpfs /root/.config/flotilla'
+done
 provide_glibc 3 99
 
 # Stands in for ssh, whose last two arguments are the address and the command.
